@@ -353,6 +353,8 @@ class QueueStatisticsHandler:
         offset = gaps.skip(offset)  # Tools subtract the offsets, so show the end of a gap.
         online_group = broker.client_table.consumer_group(group)
         pull_offset = online_group.delivery_offsets.get((topic, queue_id), 0) if online_group else 0
+        if (popped := broker.state.pops.get((group, topic, queue_id))) is not None:
+            pull_offset = min([pull_offset, *popped.order.deferred.values()])
         return QueueProgress(
             broker_offset=broker.queues.next_offset(topic, queue_id),
             consumer_offset=offset,

@@ -86,6 +86,7 @@ class UnsubscribeHandler:
             for queue_id, end in state.queues.ends(topic).items():
                 start = state.offsets.get(group, topic, queue_id) or 0
                 if (popped := state.pops.get((group, topic, queue_id))) is not None:
-                    start, count = popped.next_offset, count + popped.in_flight
+                    start = min(popped.order.deferred.values(), default=popped.next_offset)
+                    count += popped.in_flight
                 count += stored_messages(self.broker, topic, queue_id, (min(start, end), end))
         return count

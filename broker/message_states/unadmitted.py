@@ -36,8 +36,10 @@ class Unadmitted:
 
 
 def is_unreachable(broker: BrokerContext, group: str, queue: PopQueue) -> bool:
-    """Check whether the look-ahead is full, so that no pop gets past the admitted messages."""
-    return bool(queue.order.by_key) and admission_room(broker.state.pops, group, queue.order) <= 0
+    """Check whether the look-ahead is full, so that no pop gets past the blocked messages."""
+    order = queue.order
+    is_full = bool(order.by_key) and admission_room(broker.state.pops, group, order) <= 0
+    return is_full and not order.is_undelivered
 
 
 @define(eq=False)
@@ -74,8 +76,9 @@ class UnadmittedMessages:
                     result.ready += 1
             await yielder.step(1 + len(summary) // MESSAGES_PER_STEP)
         result.is_complete = read_end == stretch.end
-        if unread := gaps.count(max(read_end, next_offset), end):
-            result.first_ready = result.first_ready if result.ready else max(read_end, next_offset)
+        unread_first = max(read_end, next_offset) if blocked else max(read_end, first)
+        if unread := gaps.count(unread_first, end):
+            result.first_ready = result.first_ready if result.ready else unread_first
             result.ready += unread
         return result
 

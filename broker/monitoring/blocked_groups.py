@@ -36,6 +36,20 @@ def key_backlogs(queue: PopQueue, now_ms: int) -> Iterator[KeyBacklog]:
         yield KeyBacklog(offset, failures(first, now_ms), delivered, len(sequence.held) - delivered)
 
 
+def backlog_offset(queue: PopQueue, now_ms: int) -> int:
+    """Return the first offset that is not admitted, ignoring the message groups that are failing.
+
+    Only the records show which of the later messages have been delivered out of turn.
+    """
+    by_key = queue.order.by_key
+    offsets = (
+        offset
+        for key, offset in queue.order.deferred.items()
+        if key not in by_key or not failures(next(iter(by_key[key].held.values())), now_ms)
+    )
+    return min(offsets, default=queue.next_offset)
+
+
 def is_look_ahead_full(broker: BrokerContext, group_queue: GroupQueue, queue: PopQueue) -> bool:
     """Check whether the queue has later messages that pops cannot reach."""
     (group, topic, queue_id), queues = group_queue, broker.state.queues

@@ -41,7 +41,7 @@ class BlockedKeySurvey:
         if (blocked_s := _blocked_s(broker, since_ms)) is None:
             return
         queue, lock = broker.state.pops.get(group_queue), broker.state.locks.get(*group_queue)
-        if queue is not None and queue.order.held:
+        if queue is not None and not queue.order.is_undelivered:
             offset, blocks_queue = next(iter(queue.order.held)), not queue.order.by_key
         elif lock is not None and broker.now_ms() < lock.until_ms:
             blocks_queue = True

@@ -19,7 +19,11 @@ from dledger_py.broker.clients.current_readers import current_groups, current_to
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.message_states.positions import pull_offsets
-from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
+from dledger_py.broker.monitoring.blocked_groups import (
+    backlog_offset,
+    is_look_ahead_full,
+    key_backlogs,
+)
 from dledger_py.broker.monitoring.blocked_keys import BlockedKeySurvey
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.retry_queues import shown_priority
@@ -186,13 +190,15 @@ class LagSurvey:
             if not gaps.count(offset, end):
                 continue
             if (pop_queue := state.pops.get((group, topic, queue_id))) is not None:
-                next_offset = pop_queue.next_offset
+                next_offset = backlog_offset(pop_queue, broker.now_ms())
                 lag.in_flight += pop_queue.in_flight
                 if pop_queue.order.by_key:
                     keyed_queues.append((queue_id, pop_queue))
+                undelivered_max = max(0, gaps.count(offset, end) - pop_queue.in_flight)
+                lag.ready += min(gaps.count(next_offset, end), undelivered_max)
             else:
                 lag.in_flight += gaps.count(offset, next_offset)
-            lag.ready += gaps.count(next_offset, end)
+                lag.ready += gaps.count(next_offset, end)
             if lag.by_priority:
                 priority = min(lowest + queue_id, highest)
                 lag.by_priority[priority] += lag.ready + lag.in_flight - unconsumed_before

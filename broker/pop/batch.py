@@ -20,9 +20,11 @@ from dledger_py.broker.state.commands.pops import (
     AcknowledgeMessages,
     DeferringPop,
     FailMessages,
+    FairPop,
     HandleChange,
     Pop,
     PopDeferringMessages,
+    PopFairMessages,
     PopKeyedMessages,
     PopMessages,
     ReleaseMessages,
@@ -73,6 +75,8 @@ class PopBatch:
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _lease_requests: int = field(default=0, init=False)
     """The total number of lease requests and admitted messages in the batched pops."""
+    _fair_groups: set[str] = field(factory=set, init=False)
+    """The consumer groups that have a `FairPop` in the batch."""
     _acks: defaultdict[PopHandle, list[int]] = field(factory=lambda: defaultdict(list), init=False)
     """The acknowledged offsets. Most clients acknowledge each message separately, but a row of the
     command costs every member much more than an additional offset.
@@ -85,6 +89,10 @@ class PopBatch:
 
     def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
+        if isinstance(pop, FairPop):
+            self._fair_groups.add(pop.group)
+        elif pop.group in self._fair_groups:  # It must not overtake a fair pop that it continues.
+            self._propose_pops()
         self.waiting += 1
         self._pops.append((pop, on_popped, on_error))
         self._lease_requests += len(pop.lease_requests)
@@ -162,6 +170,7 @@ class PopBatch:
 
     def _propose_pops(self) -> None:
         pops, self._pops, self._lease_requests = self._pops, [], 0
+        self._fair_groups.clear()
         self.waiting -= len(pops)
         stamped_ms = self._now_ms()
         if plain := [item for item in pops if not isinstance(item[0], DeferringPop)]:
@@ -170,8 +179,10 @@ class PopBatch:
                 sorting = tuple(map(SortingPop.of, command.pops))
                 command = PopSortedMessages(stamped_ms=stamped_ms, pops=sorting)
             self._propose_pop_command(command, plain)
-        if len(plain) < len(pops):
-            keyed = [item for item in pops if isinstance(item[0], DeferringPop)]
+        if fair := [item for item in pops if isinstance(item[0], FairPop)]:
+            fair_pops = tuple(pop for pop, *_ in fair if isinstance(pop, FairPop))
+            self._propose_pop_command(PopFairMessages(stamped_ms=stamped_ms, pops=fair_pops), fair)
+        if keyed := [item for item in pops if type(item[0]) is DeferringPop]:
             keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, DeferringPop))
             defers = any(
                 lease_request.passed or lease_request.refills

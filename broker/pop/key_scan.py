@@ -1,6 +1,6 @@
 """Reads the message groups of consecutive messages, for one step of a keyed selection."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterator, Mapping
 from contextlib import suppress
 from hashlib import blake2b
 from typing import Final
@@ -10,7 +10,7 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.pops import GroupQueue
-from dledger_py.broker.store.message_reader import MessageReader
+from dledger_py.broker.store.message_reader import COUNT_BYTES_MAX, MessageReader
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.wire.properties import SHARDING_KEY
 
@@ -18,10 +18,16 @@ LOOK_AHEAD_STEP: Final = 512
 """The maximum number of messages that one selection examines. Examining them takes about 3 ms."""
 
 SKIP_AFTER: Final = 16
-"""After passing this many messages in a row, a selection skips the rest of the run in bulk."""
+"""After passing this many messages in a row, a selection skips the rest of the run in bulk.
+
+It can skip only the groups that it has seen, so it tries again when the run is four times as long.
+"""
 
 SKIP_STEP: Final = 32_768
 """The maximum number of messages that one selection skips in bulk, which takes about 8 ms."""
+
+KeyedMessage = tuple[int, int, Mapping[str, str]]
+"""(offset, key, properties)."""
 
 
 def key_of(properties: Mapping[str, str]) -> int:
@@ -49,28 +55,49 @@ class KeyScan:
     end: float
     expected: int = field(kw_only=True)
     """How many messages the caller is likely to need."""
+    examined_count: int = field(default=0, init=False)
+    _skipped_count: int = field(default=0, init=False)
+    _skipped_bytes: int = field(default=0, init=False)
     _passed_groups: set[bytes] = field(factory=set, init=False)
     _passed_count: int = field(default=0, init=False)
 
-    def __iter__(self) -> Iterator[tuple[int, int, Mapping[str, str]]]:
-        units, first, run_length = self.window(), self.next_offset, 0
-        if not units:
-            self.next_offset = int(min(units.next_offset, self.end))
-        messages = self.reader.read_properties(units, expected=self.expected, nowait=True)
+    def __iter__(self) -> Iterator[KeyedMessage]:
+        first = self.next_offset
         try:
-            for offset, properties in zip(units.offsets, messages, strict=False):
-                if offset >= self.end:
-                    self.next_offset = int(self.end)
-                    return
-                self.next_offset, passed_before = offset, self._passed_count
-                yield offset, key_of(properties), properties
-                self.next_offset = offset + 1
-                run_length = run_length + 1 if self._passed_count > passed_before else 0
-                if run_length == SKIP_AFTER and self._skip_run():
-                    return
+            while (yield from self._examine_window()) and self._may_continue():
+                pass
         except BlockingIOError, ArchiveUnavailable:
             if self.next_offset == first:
                 raise
+
+    def _examine_window(self) -> Generator[KeyedMessage, None, bool]:
+        """Yield the next messages. Return True if they have ended with a skip."""
+        units = self.window(LOOK_AHEAD_STEP - self.examined_count)
+        if not units:
+            self.next_offset = int(min(units.next_offset, self.end))
+        messages = self.reader.read_properties(units, expected=self.expected, nowait=True)
+        run_length, skip_after = 0, SKIP_AFTER
+        for offset, properties in zip(units.offsets, messages, strict=False):
+            if offset >= self.end:
+                self.next_offset = int(self.end)
+                break
+            self.next_offset, passed_before = offset, self._passed_count
+            self.examined_count += 1
+            yield offset, key_of(properties), properties
+            self.next_offset = offset + 1
+            run_length = run_length + 1 if self._passed_count > passed_before else 0
+            if run_length == skip_after:
+                if self._skip_run():
+                    return True
+                skip_after *= 4
+        return False
+
+    def _may_continue(self) -> bool:
+        return (
+            self.examined_count < LOOK_AHEAD_STEP
+            and self._skipped_count < SKIP_STEP
+            and self._skipped_bytes < COUNT_BYTES_MAX // 2
+        )
 
     def pass_over(self, properties: Mapping[str, str]) -> None:
         """Report that neither the current message nor the rest of its group is of interest."""
@@ -87,9 +114,13 @@ class KeyScan:
         """Skip the following messages of the passed groups, if there are many of them."""
         count = 0
         with suppress(ArchiveUnavailable):
-            units = self.window(SKIP_STEP)
+            units = self.window(
+                int(max(1, min(SKIP_STEP - self._skipped_count, self.end - self.next_offset)))
+            )
             count = self.broker.reader.count_leading(units, SHARDING_KEY, self._passed_groups)
         if count < SKIP_AFTER:
             return False
+        self._skipped_count += count
+        self._skipped_bytes += (SKIP_AFTER + count) * units.location(0)[1]  # An estimate suffices.
         self.next_offset = int(min(units.offsets[count - 1] + 1, self.end))
         return True

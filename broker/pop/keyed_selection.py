@@ -1,12 +1,13 @@
-"""Selects the messages for a pop that keeps order per message group.
+"""Selects the messages for a pop that serves message groups in turn: a keyed pop or a fair pop.
 
-The selection first takes the free keys among the messages that earlier pops admitted. If the pop
-has room for more keys, it *looks ahead*: it reads the message group of each following message, and
-admits the messages until it has enough free keys. The pop then receives the first message of each
-free key, followed by later messages of the same keys if there is room.
+The free keys among the messages that earlier pops admitted form a line (see `turns`). Unless enough
+of them precede the unexamined messages, the selection *looks ahead* by one step: it reads the
+message group of each following message, and admits the messages until it has enough such keys. The
+pop then receives the first message of each key in the line, followed by later messages of the same
+keys if there is room.
 
 A key that already has its share of admitted messages is deferred, so that a long backlog cannot
-fill the queue's places. When such a key has no admitted messages left, the selection refills it.
+fill the queue's places. When such a key has no admitted messages left, its turn refills it.
 
 A key whose first message has another consumer's tag is admitted, but is not free for this pop.
 The look-ahead stops at a reserved message (see `consume.reserved_messages`).
@@ -19,9 +20,9 @@ docs/decisions/order-per-message-group.md explains the design.
 """
 
 import math
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, islice, takewhile, zip_longest
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice, takewhile, zip_longest
 from typing import Final
 
 from attrs import define, evolve, field
@@ -29,7 +30,7 @@ from attrs import define, evolve, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import matches
-from dledger_py.broker.pop.key_scan import KeyScan
+from dledger_py.broker.pop.key_scan import LOOK_AHEAD_STEP, SKIP_AFTER, KeyScan
 from dledger_py.broker.pop.running_keys import RunningKeys
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
@@ -39,7 +40,13 @@ from dledger_py.broker.pop.selected import (
     leading_offsets,
     spans_of,
 )
-from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
+from dledger_py.broker.pop.turns import TURN_KEYS_MAX, Place, place_of
+from dledger_py.broker.pop.waiting_keys import WaitingKeys
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    FairLeaseRequest,
+    offsets_to_runs,
+)
 from dledger_py.broker.state.ordered_pops import (
     OrderedMessage,
     OrderedQueue,
@@ -63,7 +70,7 @@ cannot stop the others.
 """
 
 KEY_SHARE: Final = 128
-"""How many admitted messages a key may have. The share is one if half of the places are taken."""
+"""How many admitted messages a key may have. The share is smaller if there are many keys."""
 
 OTHER_TAG_RECHECK_MS: Final = 2_000
 """How often a waiting pop checks whether a tag that blocks a key has expired."""
@@ -79,54 +86,60 @@ def admission_room(pops: Pops, group: str, order: OrderedQueue) -> int:
 
 def deliverable_prefix(sequence: OrderedState, offsets: Sequence[int]) -> list[int]:
     """Return the leading offsets that one pop may receive. A suspect has a pop to itself."""
-    prefix = list(takewhile(lambda offset: not sequence.held[offset].is_suspect, offsets))
+    held = sequence.held
+    prefix = list(
+        takewhile(lambda offset: not (offset in held and held[offset].is_suspect), offsets)
+    )
     return prefix or [offsets[0]]
 
 
 @define(eq=False, kw_only=True)
 class KeyedSelection:
-    """The selection for one keyed pop in one queue."""
+    """The selection for one keyed or unordered pop in one queue."""
 
     broker: BrokerContext
     query: QueueQuery
-    order: OrderedQueue
+    waiting: WaitingKeys
+    turns: Mapping[int, Place]
     proposed: Sequence[SelectedMessages]
-    """The lease requests that are in flight for this queue. Their keys count as blocked."""
+    """The lease requests that are in flight for this queue. Their keys block an ordered pop."""
     running: RunningKeys | None
     first_offset: int
     """The first offset that has not been admitted, including by the proposals in flight."""
     limit: int
     _next_offset: int = field(init=False)
     _reserved: frozenset[int] = field(default=frozenset(), init=False)
+    _line: dict[int, Place] = field(factory=dict, init=False)
+    """The keys that are free for this pop, including those that need a refill."""
     _free: dict[int, list[int]] = field(factory=dict, init=False)
     """The leading offsets of each key that the pop may receive."""
+    _rounds_max: int | None = field(default=None, init=False)
     _admitted: list[tuple[int, int]] = field(factory=list, init=False)
     _passed: dict[int, int] = field(factory=dict, init=False)
     """The first offset that the look-ahead has passed, for each key."""
-    _refills: tuple[Refill, ...] = field(default=(), init=False)
+    _refills: dict[int, Refill] = field(factory=dict, init=False)
     _suspect: OrderedMessage | None = field(default=None, init=False)
     _blocked_ms: list[int] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._next_offset = self.first_offset
-        if self.query.left_offsets:
+        if self.query.left_offsets or self.proposed:
             self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
-        if self.proposed:
+        if self.query.ordered:
             self._reserved = self._reserved.union(*(part.keys for part in self.proposed))
-            self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
 
     def select(self, bytes_max: int) -> SelectedMessages | QueueBlocked | None:
         """Return the messages to lease. The lease request may only admit or skip messages.
 
         **Raises** `BlockingIOError` if records must be read from disk first.
         """
-        self._find_free_keys()
+        self._form_line()
         if self._suspect is not None:
             return self._selected(bytes_max)
-        miss = self._attempt(self._refill) if self.order.deferred else None
+        miss = self._attempt(self._look_ahead)
+        miss = self._take_turns() or miss
         if type(miss) is BlockingIOError and self.query.reader is None:
-            raise miss  # Otherwise, busy keys could starve the deferred ones.
-        miss = self._attempt(self._look_ahead) or miss
+            raise miss  # Otherwise, the admitted keys could starve the others.
         if self._free or self._refills or self._next_offset > self.first_offset:
             return self._selected(bytes_max)
         if miss is not None:
@@ -136,17 +149,22 @@ class KeyedSelection:
         return QueueBlocked(min(self._blocked_ms)) if self._blocked_ms else None
 
     def select_refill(self) -> SelectedMessages:
-        """Return a lease request that only refills keys, for a pop that is not keyed."""
-        self._refill()
-        self._free.clear()
-        return evolve(self._selected(0), follows_failure=True)  # It cannot share a log entry.
+        """Return a lease request that only refills the oldest keys, for a pop without turns."""
+        if (first := self._oldest_drained_offset()) is not None:
+            self._refill(first)
+        part = self._selected(0, DeferringLeaseRequest)
+        return evolve(part, follows_failure=True)  # It cannot share a log entry.
 
     def loader(self, reader: MessageReader) -> Callable[[], object]:
         """Return a function that reads the records that `select` needs into `reader`."""
-        # The first `limit` messages are enough, unless their keys are blocked or repeated.
-        count = None if self.query.reader or self.order.deferred else self.limit
-        starts = (self._refill_offset(), self.first_offset)
+        self._form_line()
+        drained = (key for key in self._keys_in_turn() if not self.waiting.offsets(key))
+        next_drained = next((self.waiting.deferred[key] for key in drained), None)
+        starts = {self._oldest_drained_offset(), next_drained, self.first_offset}
         units = [self._scan(start).window() for start in starts if start is not None]
+        # The first `limit` messages are enough, unless their keys are blocked or repeated.
+        is_cheap = bool(self.turns) and all(window.chunks is None for window in units)
+        count = None if self.query.reader or self.waiting.deferred or is_cheap else self.limit
         windows = [reader.read_properties(window, expected=self.limit) for window in units]
         return lambda: [list(islice(window, count)) for window in windows]
 
@@ -161,51 +179,72 @@ class KeyedSelection:
 
     @property
     def _keys_max(self) -> int:
-        return 1 if self.query.one_key else self.limit
+        return 1 if self.query.one_key and self.query.ordered else self.limit
 
-    def _find_free_keys(self) -> None:
-        """Take the keys of a repeated pop first, and then those with the oldest messages."""
-        by_key, held = self.order.by_key, self.order.held
-        if not by_key:
-            return
-        now_ms, indexes = self.broker.now_ms(), self.order.indexes()
-        if (until_ms := indexes.unblock_ms.lowest_above(now_ms)) is not None:
-            self._blocked_ms.append(until_ms)
-        repeated = set(indexes.attempt_id.keys_with(self.query.attempt_id))
-        unblocked = set(indexes.unblock_ms.keys_up_to(now_ms)) - repeated
-        offsets = self._first_offsets(repeated) + self._first_offsets(unblocked)
-        others = self._for_others(offsets) if self.query.other_tags else ()
-        room = self._keys_max
-        for offset in offsets:
-            first = held[offset]
-            if (
-                offset in others
-                or offset in self.query.left_offsets
-                or not (room or first.is_suspect)
-            ):
+    def _form_line(self) -> None:
+        """Find the free keys, of which those of a repeated pop come first, or else a suspect."""
+        waiting, order = self.waiting, self.waiting.order
+        keys, repeated, now_ms = set(order.drained_keys()), set[int](), self.broker.now_ms()
+        if order.by_key:
+            indexes = order.indexes()
+            if (until_ms := indexes.unblock_ms.lowest_above(now_ms)) is not None:
+                self._blocked_ms.append(until_ms)
+            if self.query.ordered:
+                repeated.update(indexes.attempt_id.keys_with(self.query.attempt_id))
+            keys.update(repeated, indexes.unblock_ms.keys_up_to(now_ms))
+        if self.proposed and not self.query.ordered:
+            keys.update(waiting.admitted, waiting.moved)
+        first_keys = sorted(
+            (offset, key)
+            for key in keys - self._reserved
+            if (offset := waiting.first_offset(key)) is not None
+        )
+        left = self.query.left_offsets | self._for_others(
+            offset for offset, _key in first_keys if offset in order.held
+        )
+        for offset, key in first_keys:
+            if (offset in left and offset in order.held) or self._runs_elsewhere(key):
                 continue
-            assert first.key is not None
-            if self._runs_elsewhere(first.key):
-                continue
-            if not first.is_suspect:
-                sequence = by_key[first.key]
-                leading = list(islice(sequence.held, self.limit))
-                self._free[first.key] = deliverable_prefix(sequence, leading)
-                room -= 1
+            first = order.held.get(offset)
+            if first is None or first.key != key or not first.is_suspect:
+                is_repeated = key in repeated
+                self._line[key] = (-1, offset) if is_repeated else place_of(self.turns, key, offset)
             elif first.deaths > self.query.deaths_max:
                 self._blocked_ms.append(now_ms + RECHECK_MS)
             else:
-                self._free, self._suspect = {first.key: [offset]}, first
+                self._free, self._suspect = {key: [offset]}, first
                 return
 
-    def _first_offsets(self, keys: set[int]) -> list[int]:
-        """Return the first offset of each key that is not reserved, in ascending order."""
-        by_key = self.order.by_key
-        return sorted([next(iter(by_key[key].held)) for key in keys - self._reserved])
+    def _keys_in_turn(self) -> list[int]:
+        return sorted(self._line, key=self._line.__getitem__)
+
+    def _take_turns(self) -> Exception | None:
+        """Choose the first keys in the line. Return the error if a refill lacked its records."""
+        waiting, miss, examined_count = self.waiting, None, 0
+        for key in self._keys_in_turn():
+            if not waiting.offsets(key) and key not in self._refills and miss is None:
+                if examined_count < 2 * LOOK_AHEAD_STEP:
+                    try:
+                        examined_count += SKIP_AFTER + self._refill(waiting.deferred[key])
+                    except (BlockingIOError, ArchiveUnavailable) as error:
+                        miss = error
+                elif self._free:  # The next pop continues with this key, which keeps its turn.
+                    self._rounds_max = 1
+                    break
+            offsets = waiting.offsets(key)[: self.limit]
+            if offsets and offsets[0] not in self.query.left_offsets:
+                self._free[key] = deliverable_prefix(waiting.order, offsets)
+                if len(self._free) == self._keys_max:
+                    break
+        return miss
 
     def _for_others(self, offsets: Iterable[int]) -> set[int]:
-        """Return the offsets that have other consumers' tags, and arrange to check them again."""
-        assert self.query.other_tags is not None
+        """Return the offsets that have other consumers' tags, and arrange to check them again.
+
+        An unordered pop receives such messages, and its consumer returns them.
+        """
+        if self.query.other_tags is None or not self.query.ordered:
+            return set()
         _group, topic, queue_id = self.query.group_queue
         if found := self.query.other_tags.among(self.broker.queues, topic, queue_id, offsets):
             self._blocked_ms.append(self.broker.now_ms() + OTHER_TAG_RECHECK_MS)
@@ -220,117 +259,118 @@ class KeyedSelection:
 
     def _room(self) -> int:
         """Return how many more messages the queue may admit, after the lease requests in flight."""
-        lease_requests = [
-            part.lease_request
-            for part in self.proposed
-            if isinstance(part.lease_request, DeferringLeaseRequest)
-        ]
-        refills = chain(self._refills, *(lease_request.refills for lease_request in lease_requests))
-        pending = sum(len(lease_request.admitted) for lease_request in lease_requests)
-        pending += sum(len(refill.offsets) for refill in refills)
-        group = self.query.group_queue[0]
-        return admission_room(self.broker.state.pops, group, self.order) - pending
+        pops, group = self.broker.state.pops, self.query.group_queue[0]
+        return admission_room(pops, group, self.waiting.order) - self.waiting.added_count
 
     def _share(self, room: int) -> int:
-        """Return how many admitted messages one key may have."""
-        return KEY_SHARE if room > KEYED_MESSAGES_MAX // 2 else 1
+        """Return how many admitted messages one key may have.
 
-    def _refill_offset(self) -> int | None:
+        Ordered pops keep the second half of the places for the first messages of other keys.
+        """
+        half = KEYED_MESSAGES_MAX // 2
+        spare = half if room > half else 0 if self.query.ordered else room // 2
+        keys = max(1, len(self.waiting.order.by_key), len(self.waiting.deferred))
+        return max(1, min(KEY_SHARE, spare // keys))
+
+    def _oldest_drained_offset(self) -> int | None:
         """Return the lowest offset at which a key that needs a refill is deferred."""
-        keys = self.order.drained_keys() - self._reserved
-        return min(map(self.order.deferred.__getitem__, keys), default=None)
+        order = self.waiting.order
+        return min(map(order.deferred.__getitem__, order.drained_keys()), default=None)
 
-    def _refill(self) -> None:
-        """Read the queue again for the oldest drained key, and for others that are nearby."""
-        if (first := self._refill_offset()) is None:
-            return
-        queue = self.broker.state.pops.get(self.query.group_queue)
-        assert queue is not None
-        deferred, by_key = self.order.deferred, self.order.by_key
+    def _refill(self, first: int) -> int:
+        """Read the queue again for the keys that are deferred from `first` or soon after it.
+
+        Return the number of messages that were examined.
+        """
+        waiting, room, last = self.waiting, self._room(), first + LOOK_AHEAD_STEP
+        deferred, excluded = waiting.deferred, self._reserved.union(self._refills)
         found = defaultdict[int, list[int]](list)
         stopped_at: dict[int, int] = {}
-        room, scan = self._room(), self._scan(first, queue.next_offset)
+        scan = self._scan(first, self.first_offset)
         for offset, key, properties in scan:
-            if deferred.get(key, -1) < first or key in self._reserved or key in stopped_at:
+            if not first <= deferred.get(key, -1) <= last or key in excluded or key in stopped_at:
                 scan.pass_over(properties)
             elif offset >= deferred[key] and matches(self.query.message_filter, properties):
-                count = len(found[key]) + (len(by_key[key].held) if key in by_key else 0)
-                if count >= self._share(room):
+                if len(found[key]) + len(waiting.offsets(key)) >= self._share(room):
                     stopped_at[key] = offset
                     if deferred[key] == first:
                         break
                 else:
                     found[key].append(offset)
                     room -= 1
-        self._refills = tuple(
-            Refill(key, deferred[key], next_offset, tuple(found[key]))
-            for key in self.order.indexes().deferred_offset.keys_between(first, scan.next_offset)
-            if key not in self._reserved
-            and (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]
-        )
-        for refill in self._refills:
-            is_free = refill.key not in by_key and not self._runs_elsewhere(refill.key)
-            is_free &= self.query.left_offsets.isdisjoint(refill.offsets[:1])
-            if refill.offsets and is_free and len(self._free) < self._keys_max:
-                self._free[refill.key] = list(refill.offsets[: self.limit])
+        for key in sorted(waiting.deferred_between(first, min(last, scan.next_offset)) - excluded):
+            if (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]:
+                self._refills[key] = Refill(key, deferred[key], next_offset, tuple(found[key]))
+                waiting.admit(key, *found[key])
+        return scan.examined_count
 
     def _look_ahead(self) -> None:
-        """Admit the following messages until the pop has enough."""
-        if self._is_satisfied() or (room := self._room()) <= 0:
+        """Admit the following messages until enough keys precede the unexamined ones."""
+        query, waiting, line = self.query, self.waiting, self._line
+        if not (query.keyed or query.fair) or (room := self._room()) <= 0:
             return
-        by_key, being_deferred, counts = self.order.by_key, set[int](), Counter[int]()
-        for part in self.proposed:
-            if isinstance(part.lease_request, DeferringLeaseRequest):
-                being_deferred.update(key for _offset, key in part.lease_request.passed)
-                counts.update(key for _offset, key in part.lease_request.admitted)
+        # If too many keys wait already, the served ones do not give way to unexamined messages.
+        gives_way = len(line) < min(TURN_KEYS_MAX, room)
+        due = {key for key, place in line.items() if not gives_way or place[0] < self.first_offset}
+        if self._is_satisfied(due):
+            return
         share, scan = self._share(room), self._scan(self.first_offset)
-        others = self._for_others(scan.window().offsets) if self.query.other_tags else ()
+        others, others_end = set[int](), 0
         for offset, key, properties in scan:
-            is_known = key in by_key
-            is_deferred = key in self.order.deferred or key in being_deferred
-            if is_deferred or counts[key] + (len(by_key[key].held) if is_known else 0) >= share:
+            offsets = waiting.offsets(key)
+            if key in waiting.deferred or len(offsets) >= share:
                 self._passed.setdefault(key, offset)
                 scan.pass_over(properties)
-            elif matches(self.query.message_filter, properties):
-                if self.query.reserved and self.query.reserved.includes(properties):
+            elif matches(query.message_filter, properties):
+                if query.reserved and query.reserved.includes(properties):
                     break
-                if key not in self._free and len(self._free) >= self._keys_max:
+                if key not in due and len(due) >= self._keys_max:
                     break
+                if query.other_tags and offset >= others_end:
+                    window = scan.window()
+                    others, others_end = self._for_others(window.offsets), window.next_offset
+                is_first = not offsets and key not in self._reserved and offset not in others
+                if is_first and not self._runs_elsewhere(key):
+                    line[key] = place_of(self.turns, key, offset)
+                    if not gives_way or line[key][0] <= offset:
+                        due.add(key)
                 self._admitted.append((offset, key))
-                counts[key] += 1
-                if key not in self._free:
-                    is_first = not is_known and counts[key] == 1 and key not in self._reserved
-                    if is_first and offset not in others and not self._runs_elsewhere(key):
-                        self._free[key] = [offset]
-                elif not is_known or self._free[key][-1] >= next(reversed(by_key[key].held)):
-                    self._free[key].append(offset)
+                waiting.admit(key, offset)
             self._next_offset = offset + 1
-            if self._is_satisfied() or len(self._admitted) >= room:
+            if self._is_satisfied(due) or len(self._admitted) >= room:
                 return
         self._next_offset = scan.next_offset
 
-    def _is_satisfied(self) -> bool:
-        if self.query.one_key:
-            return any(len(offsets) >= self.limit for offsets in self._free.values())
-        return len(self._free) >= self.limit
+    def _is_satisfied(self, due: set[int]) -> bool:
+        if self._keys_max < self.limit and len(due) == 1:
+            return all(len(self.waiting.offsets(key)) >= self.limit for key in due)
+        return len(due) >= self._keys_max
 
     def _scan(self, first: int, end: float = math.inf) -> KeyScan:
         reader = self.query.reader or self.broker.reader
         return KeyScan(self.broker, self.query.group_queue, reader, first, end, expected=self.limit)
 
-    def _selected(self, bytes_max: int) -> SelectedMessages:
+    def _selected(
+        self, bytes_max: int, request_type: type[DeferringLeaseRequest] | None = None
+    ) -> SelectedMessages:
         query, index = self.query, self.broker.queues
         free: Iterable[Iterable[int]] = self._free.values()
         if left := query.left_offsets:
             free = [takewhile(lambda offset: offset not in left, offsets) for offsets in free]
-        rounds = zip_longest(*free)
-        turns = (offset for offsets in rounds for offset in offsets if offset is not None)
-        leading, are_missing = leading_offsets(
-            index, query.group_queue, list(islice(turns, self.limit)), bytes_max
+        turns = (
+            (offset, key)
+            for offsets in islice(zip_longest(*free), self._rounds_max)
+            for offset, key in zip(offsets, self._free, strict=True)
+            if offset is not None
         )
+        keys = dict(islice(turns, self.limit))
+        leading, are_missing = leading_offsets(index, query.group_queue, list(keys), bytes_max)
         offsets = sorted(leading)
         _group, topic, queue_id = query.group_queue
-        lease_request = DeferringLeaseRequest(
+        request_type = request_type or (
+            DeferringLeaseRequest if query.ordered else FairLeaseRequest
+        )
+        lease_request = request_type(
             topic=topic,
             queue_id=queue_id,
             first_offset=self.first_offset,
@@ -338,7 +378,7 @@ class KeyedSelection:
             runs=offsets_to_runs(offsets),
             admitted=tuple(self._admitted),
             passed=tuple((offset, key) for key, offset in self._passed.items()),
-            refills=self._refills,
+            refills=tuple(self._refills.values()),
         )
         spans = spans_of(index, query.group_queue, lease_request.runs)
         return SelectedMessages(
@@ -352,6 +392,7 @@ class KeyedSelection:
             is_suspect=self._suspect is not None and not are_missing,
             deaths=0 if self._suspect is None else self._suspect.deaths,
             keys=frozenset(self._free).union(
-                (key for _offset, key in self._admitted), (refill.key for refill in self._refills)
+                (key for _offset, key in self._admitted), self._refills
             ),
+            served=[keys[offset] for offset in leading],
         )

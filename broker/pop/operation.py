@@ -50,11 +50,12 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import SuspectGate
-from dledger_py.broker.state.commands.pops import DeferringPop, Pop
+from dledger_py.broker.state.commands.pops import DeferringPop, FairPop, Pop
 from dledger_py.broker.state.commands.tags import SortingPop
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
+    FairLeaseRequest,
     LeaseRequest,
     SortingLeaseRequest,
 )
@@ -636,6 +637,14 @@ def _pop_command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
     group, invisible_ms = request.consumer_group, request.invisible_time
     attempt_id = (request.attempt_id or "") if request.order else ""
     lease_requests = tuple(part.lease_request for part in parts)
+    if isinstance(first := lease_requests[0], FairLeaseRequest):  # `Search` returns it alone.
+        return FairPop(
+            group=group,
+            invisible_ms=invisible_ms,
+            ordered=False,
+            attempt_id="",
+            lease_requests=(first,),
+        )
     if any(isinstance(lease_request, DeferringLeaseRequest) for lease_request in lease_requests):
         return DeferringPop(
             group=group,

@@ -36,6 +36,7 @@ from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
+from dledger_py.broker.state.feature_level import FAIR_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import needs_subscription
@@ -263,13 +264,18 @@ class PopQueues:
     def _queries_by_priority(
         self, template: QueueQuery, retries: list[QueueQuery]
     ) -> list[QueueQuery]:
-        """Return the queries from the highest priority down. Retries precede their equals."""
+        """Return the queries from the highest priority down. Retries precede their equals.
+
+        For half of the fair pops they follow them, so that no key's retries starve the other keys.
+        """
         group, topic, _queue_id = template.group_queue
         queue_ids = self._unconsumed_queue_ids(group, topic)
         originals = [
             template._replace(group_queue=(group, topic, queue_id)) for queue_id in queue_ids
         ]
-        return sorted(retries + originals, key=_priority, reverse=True)
+        is_retry_last = template.fair and random.randrange(2)
+        queries = originals + retries if is_retry_last else retries + originals
+        return sorted(queries, key=_priority, reverse=True)
 
     def _template(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
@@ -287,7 +293,12 @@ class PopQueues:
             attempt_id=request.attempt_id or "",
             keyed=request.order and self._is_keyed(request),
             one_key=isinstance(request, PopMessage) and bool(request.one_queue),
+            fair=isinstance(request, PopMessage) and self._is_fair(request),
         )
+
+    def _is_fair(self, request: PopMessage) -> bool:
+        is_requested = bool(request.fair) and not request.order
+        return is_requested and self.broker.state.feature_level.has(FAIR_POPS)
 
     def _is_keyed(self, request: PopMessage | Notification) -> bool:
         """Check whether an ordered request needs order only within each message group."""

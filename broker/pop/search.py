@@ -129,6 +129,8 @@ class Search:
             return False
         if part is None:
             return False
+        if part.is_fair and self.parts:
+            return True  # It needs its own command, and lower priorities must not overtake it.
         if part.is_suspect:
             if query.has_suspects:
                 part = self._with_records(query, part)
@@ -154,6 +156,7 @@ class Search:
         self._bytes += part.size
         return (
             is_separate
+            or part.is_fair
             or part.is_suspect
             or (self.one_queue and self._messages > 0)
             or self._messages >= self.messages_max
@@ -166,14 +169,20 @@ class Search:
         part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
         if isinstance(part, QueueBlocked):
             return self._handover(query) or part
-        if query.retry_tags and query.message_filter is None and part and part.count:
+        if (
+            query.retry_tags
+            and query.message_filter is None
+            and part
+            and part.count
+            and not part.keys
+        ):
             return self._filter_retries(query, part)
         if query.reserved and part and part.count:
             part = self._with_records(query, part)
             records = decode_records(part.read(self.selection.broker.reader, nowait=True))
             if offsets := [r.queue_offset for r in records if query.reserved.includes_record(r)]:
                 return self._leave_reserved(query, part, offsets, limit)
-        elif query.other_tags and not query.ordered and part and part.count:
+        elif query.other_tags and not query.ordered and part and part.count and not part.keys:
             return set_aside(self.selection, query, part, limit, BYTES_MAX - self._bytes)
         if not (query.ordered and part and part.count) or part.keys:
             return part

@@ -13,6 +13,7 @@ from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.other_tags import OtherTags
 from dledger_py.broker.state.lease_requests import (
+    FairLeaseRequest,
     LeaseRequest,
     Run,
     offsets_to_runs,
@@ -69,6 +70,8 @@ class QueueQuery(NamedTuple):
     """The messages at which the pop must wait. `message_filter` does not reject them."""
     left_offsets: frozenset[int] = frozenset()
     """The reserved messages that a keyed pop has found among the admitted ones."""
+    fair: bool = False
+    """Whether an unordered pop serves the message groups in turn."""
 
 
 class Span(NamedTuple):
@@ -107,10 +110,17 @@ class SelectedMessages:
     """The deaths of a suspect's consumers. An unordered suspect's record must be read first."""
     keys: frozenset[int] = frozenset()
     """The keys of the messages that a keyed pop leases or admits."""
+    served: Sequence[int] = ()
+    """The key of each message that a keyed or fair pop leases, in the order of their turns."""
     are_missing: bool = False
     """Whether the lease request is for messages in flight that have been deleted, for example by
     compaction. The broker acknowledges them itself, because they would block the later messages.
     """
+
+    @property
+    def is_fair(self) -> bool:
+        """Whether this is an unordered lease of admitted messages."""
+        return isinstance(self.lease_request, FairLeaseRequest)
 
     @property
     def is_archived(self) -> bool:

@@ -47,11 +47,19 @@ from dledger_py.broker.pop.selected import (
     spans_of,
     unit_sizes,
 )
+from dledger_py.broker.pop.single_keys import SingleKeys
+from dledger_py.broker.pop.turns import Turns
+from dledger_py.broker.pop.waiting_keys import WaitingKeys
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
-from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest, offsets_to_runs
+from dledger_py.broker.state.feature_level import FAIR_POPS
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    KeyedLeaseRequest,
+    LeaseRequest,
+    offsets_to_runs,
+)
 from dledger_py.broker.state.mode_changes import blocking_lock
-from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
@@ -91,6 +99,8 @@ class PopSelection:
     """The lease requests in flight, by group and topic, even if their cursor has been dropped."""
     _awaited: set[GroupQueue] = field(factory=set, init=False)
     """The queues in which a pop waits for another consumer to take a reserved message."""
+    _turns: Turns = field(factory=Turns, init=False)
+    _single_keys: SingleKeys = field(factory=SingleKeys, init=False)
 
     def select(
         self, query: QueueQuery, limit: int, bytes_max: int
@@ -112,10 +122,14 @@ class PopSelection:
         if not broker.state.pops.has_room(group, broker.state):
             broker.limits.record("pops_in_flight", f"group {group}")
             raise InFlightLimitReached
-        if queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX:
+        may_be_fair = self._may_be_fair(query, queue)
+        in_flight = (
+            0 if queue is None else queue.unordered_count if may_be_fair else queue.in_flight
+        )
+        if in_flight >= pops.IN_FLIGHT_MAX:
             broker.limits.record("messages_in_flight_per_queue", f"group {group}")
             raise InFlightLimitReached
-        limit = min(limit, pops.IN_FLIGHT_MAX - (queue.in_flight if queue is not None else 0))
+        limit = min(limit, pops.IN_FLIGHT_MAX - in_flight)
         if queue is not None and query.ordered and queue.checkpoints:
             # Messages from unordered pops are in flight. Ordered consumption starts once they have
             # been acknowledged or redelivered.
@@ -124,7 +138,11 @@ class PopSelection:
             return self._select_keyed(query, queue, limit, bytes_max)
         if topic.startswith(QUEUE_NAME_PREFIX) and (skip := self._skip_trimmed_lite(query)):
             return skip
-        if queue is not None and queue.order.is_active:
+        if may_be_fair:
+            query = query._replace(fair=query.fair and not (query.other_tags or query.reserved))
+            if self._needs_turns(query, queue, limit):
+                return self._keyed_selection(query, queue, limit).select(bytes_max)
+        elif queue is not None and queue.order.is_active:
             return self._select_released(query, queue, limit, bytes_max)
         offset, end = self._remaining(query)
         if offset > end:
@@ -226,14 +244,18 @@ class PopSelection:
         _group, topic, queue_id = query.group_queue
         offset = self._next_offset(query)
         queue = self.broker.state.pops.get(query.group_queue)
-        if query.keyed or (queue is not None and queue.order.deferred):
+        message_filter = query.message_filter
+        if (
+            query.keyed
+            or (queue is not None and queue.order.deferred)
+            or not isinstance(message_filter, SqlFilter)
+            or (self._may_be_fair(query, queue) and self._needs_turns(query, queue, limit))
+        ):
             return self._keyed_selection(query, queue, limit).loader(reader)
         cursor = self._cursors.get(query.group_queue)
         if cursor is not None:
             offset = cursor.scan_start(offset, query.message_filter)
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
-        message_filter = query.message_filter
-        assert isinstance(message_filter, SqlFilter)
         return lambda: reader.select(units, message_filter.matches, messages_max=limit)
 
     def count_left(self, query: QueueQuery) -> int:
@@ -266,6 +288,9 @@ class PopSelection:
         cursor.proposed.append(part)
         self._proposals.setdefault(part.group_queue[:2], []).append(part)
         cursor.unmatched = NO_OFFSETS
+        if part.served:
+            end = self.broker.queues.next_offset(*part.group_queue[1:])
+            self._turns.record(part.group_queue, part.served, end - 1)
         return cursor
 
     def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
@@ -314,6 +339,40 @@ class PopSelection:
     def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
         return query.keyed and (queue is None or queue.allows_keyed_pops)
 
+    def _may_be_fair(self, query: QueueQuery, queue: PopQueue | None) -> bool:
+        """Check whether an unordered pop wants turns, or may find messages that wait for theirs."""
+        if query.ordered or query.has_suspects:
+            return False
+        proposed = self._proposed(query.group_queue)
+        return (
+            (
+                query.fair
+                or bool(queue and queue.order.is_active)
+                or any(p.is_fair for p in proposed)
+            )
+            and self.broker.state.feature_level.has(FAIR_POPS)
+            and (queue is None or queue.allows_fair_pops)
+            and not any(type(part.lease_request) is DeferringLeaseRequest for part in proposed)
+        )
+
+    def _needs_turns(self, query: QueueQuery, queue: PopQueue | None, limit: int) -> bool:
+        """Check whether a pop that `_may_be_fair` must choose among the keys of a queue.
+
+        Any unordered pop first receives the messages that earlier pops have admitted or deferred.
+        """
+        if WaitingKeys.predict(queue or PopQueue(0), self._proposed(query.group_queue)):
+            return True
+        if not query.fair:
+            return False
+        offset, end = self._remaining(query)
+        return end - offset > limit and not self._single_keys.has_one_key(
+            self.broker, query.group_queue, offset, end
+        )
+
+    def _proposed(self, group_queue: GroupQueue) -> Sequence[SelectedMessages]:
+        cursor = self._cursors.get(group_queue)
+        return () if cursor is None else cursor.proposed
+
     def _next_offset(self, query: QueueQuery) -> int:
         return self._remaining(query)[0]
 
@@ -357,7 +416,7 @@ class PopSelection:
         cursor = self._cursors.get(query.group_queue)
         if cursor is None or not cursor.proposed:
             return False
-        return query.ordered or isinstance(cursor.proposed[-1].lease_request, KeyedLeaseRequest)
+        return query.ordered or type(cursor.proposed[-1].lease_request) is DeferringLeaseRequest
 
     def _cursor(self, group_queue: GroupQueue) -> Cursor:
         cursor = self._cursors.get(group_queue)
@@ -404,16 +463,17 @@ class PopSelection:
     def _keyed_selection(
         self, query: QueueQuery, queue: PopQueue | None, limit: int
     ) -> KeyedSelection:
-        cursor = self._cursors.get(query.group_queue)
-        is_refill_only = queue is not None and not self._is_keyed(query, queue)
+        proposed = self._proposed(query.group_queue)
+        is_refill_only = queue is not None and not self._is_keyed(query, queue) and not proposed
         return KeyedSelection(
             broker=self.broker,
             query=query,
-            order=OrderedQueue() if queue is None else queue.order,
-            proposed=() if cursor is None else cursor.proposed,
-            running=self.running_keys(query),
+            waiting=WaitingKeys.predict(queue or PopQueue(0), proposed),
+            turns=self._turns.of(query.group_queue),
+            proposed=proposed,
+            running=self.running_keys(query) if query.ordered else None,
             first_offset=queue.next_offset
-            if queue and is_refill_only
+            if queue and is_refill_only and (query.ordered or queue.order.is_active)
             else self._next_offset(query),
             limit=limit,
         )

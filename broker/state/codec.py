@@ -64,6 +64,7 @@ from dledger_py.broker.state.commands.pops import (
     InterruptCohort,
     InterruptPops,
     PopDeferringMessages,
+    PopFairMessages,
     PopKeyedMessages,
     PopMessages,
     RedeliverMessages,
@@ -182,6 +183,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     95: IfUnchanged,
     96: RecordBroadcasts,
     98: KeepLiteLinks,
+    100: PopFairMessages,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -16,7 +16,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 | 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
 | 9 | 0.11.0 | idle consumer groups; failure reports; request versions; recorded replacements |
-| 10 | 0.12.0 | unread topics and lite messages are kept; the filters of all consumers; proofs |
+| 10 | 0.12.0 | unread topics and lite messages are kept; group filters; proofs; fair pops |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -151,6 +151,9 @@ MEMBER_PROOF: Final = 10
 
 TWO_SECRETS: Final = 10
 """A user's encrypted text can contain two secrets (see `access.users.split_secrets`)."""
+
+FAIR_POPS: Final = 10
+"""Unordered pops can serve message groups in turn (`PopFairMessages`)."""
 
 LOWEST_SERVED: Final = 9
 """The level below which a leader is not ready. Lower levels occur only in new logs and old data."""

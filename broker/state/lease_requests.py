@@ -94,3 +94,8 @@ class DeferringLeaseRequest(KeyedLeaseRequest):
     passed: tuple[tuple[int, int], ...] = ()
     """The first (offset, key) of each key whose examined messages were not all admitted."""
     refills: tuple[Refill, ...] = ()
+
+
+@frozen(kw_only=True)
+class FairLeaseRequest(DeferringLeaseRequest):
+    """A request whose leased messages leave their keys' sequences and form a checkpoint."""

@@ -12,6 +12,9 @@ recorded here, and wait until their group is free. A *key* is the hash of a mess
 A key with a long backlog is *deferred*: pops pass its later messages, and only the offset of the
 first one is recorded. A *refill* reads the queue again from that offset, and admits more of them.
 
+A *fair* pop admits and defers messages in the same way, but is unordered. The messages that it
+leases leave their sequences, so they block nothing.
+
 Invariants: Messages are kept in offset order. Each pop takes a prefix of a sequence, so the popped
 messages of a key precede its waiting messages, and those precede its deferred messages. Code that
 changes what `KeyIndexes` records about a key calls `OrderedQueue.mark_changed`.
@@ -220,6 +223,13 @@ class OrderedQueue(OrderedState):
     def allows_keyed_pops(self) -> bool:
         """Whether the key of every message is known. Otherwise, the queue is a single sequence."""
         return bool(self.by_key) or not self.held
+
+    @property
+    def is_undelivered(self) -> bool:
+        """Whether no ordered pop has delivered any of the messages, so that nothing is blocked."""
+        if not self.by_key:
+            return not self.held
+        return self.indexes().unblock_ms.lowest_above(0) is None
 
     def popped(self) -> Iterator[OrderedMessage]:
         if self.by_key:

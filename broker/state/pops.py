@@ -48,6 +48,7 @@ from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, MODE_CHANGES, 
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
+    FairLeaseRequest,
     KeyedLeaseRequest,
     LeaseRequest,
     Run,
@@ -131,6 +132,16 @@ class PopQueue:
     def allows_keyed_pops(self) -> bool:
         """Whether a keyed pop may treat each key separately."""
         return self.order.allows_keyed_pops and not self.is_rewinding
+
+    @property
+    def allows_fair_pops(self) -> bool:
+        """Whether an unordered pop may take the first admitted messages of any key."""
+        return self.order.is_undelivered and not self.is_rewinding
+
+    @property
+    def unordered_count(self) -> int:
+        """The number of messages in checkpoints."""
+        return self.in_flight - len(self.order.held)
 
     @property
     def pull_offset(self) -> int:
@@ -421,9 +432,54 @@ class Pops:
     ) -> Reason | tuple[int, ...]:
         """Admit and pop messages in order per key. The result is the same as for `pop_in_order`."""
         queue = self._queues.get(group_queue) or PopQueue(request.next_offset)
-        order, offsets = queue.order, runs_to_offsets(request.runs)
         if queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
+        reason = self._admit(group_queue, queue, request, shares, stamped_ms, attempt_id)
+        if reason is not None:
+            return reason
+        return queue.order.pop_keyed(
+            runs_to_offsets(request.runs),
+            stamped_ms=stamped_ms,
+            invisible_ms=invisible_ms,
+            attempt_id=attempt_id,
+        )
+
+    def pop_fair(
+        self,
+        group_queue: GroupQueue,
+        request: FairLeaseRequest,
+        shares: Shares,
+        *,
+        stamped_ms: int,
+        invisible_ms: int,
+    ) -> Reason | tuple[int, ...]:
+        """Admit messages, and move the leased ones to a checkpoint. The result is as for `pop`."""
+        queue = self._queues.get(group_queue) or PopQueue(request.next_offset)
+        offsets = runs_to_offsets(request.runs)
+        if not queue.allows_fair_pops:
+            return Reason.OUTDATED
+        if offsets and (
+            not self.has_room(group_queue[0], shares)
+            or queue.unordered_count + len(offsets) > IN_FLIGHT_MAX
+        ):
+            return Reason.TABLE_FULL
+        if (reason := self._admit(group_queue, queue, request, shares, stamped_ms, "")) is not None:
+            return reason
+        if offsets:
+            self._move_to_checkpoint(group_queue[0], queue, offsets, stamped_ms, invisible_ms)
+        return ()
+
+    def _admit(
+        self,
+        group_queue: GroupQueue,
+        queue: PopQueue,
+        request: KeyedLeaseRequest,
+        shares: Shares,
+        stamped_ms: int,
+        attempt_id: str,
+    ) -> Reason | None:
+        """Check a whole request, and carry out its admissions, deferrals and refills."""
+        order, offsets = queue.order, runs_to_offsets(request.runs)
         passed, refills = (
             (request.passed, request.refills)
             if isinstance(request, DeferringLeaseRequest)
@@ -454,9 +510,7 @@ class Pops:
         self.rows.add(group_queue[0], order.is_active - was_active)
         queue.in_flight += len(added)
         queue.next_offset = request.next_offset
-        return order.pop_keyed(
-            offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
-        )
+        return None
 
     def ack(self, group: str, queue: PopQueue, pop_id: PopId, runs: Sequence[Run]) -> int:
         """Acknowledge messages, and return how many of them were in flight under this handle."""
@@ -679,13 +733,23 @@ class Pops:
             return Reason.OUTDATED
         if not self._may_take_over(queue, offsets, stamped_ms):
             return Reason.OUTDATED
+        self._move_to_checkpoint(group_queue[0], queue, offsets, stamped_ms, invisible_ms)
+        return ()
+
+    def _move_to_checkpoint(
+        self,
+        group: str,
+        queue: PopQueue,
+        offsets: Sequence[int],
+        stamped_ms: int,
+        invisible_ms: int,
+    ) -> None:
         for offset in offsets:
             queue.order.remove(offset)
         queue.in_flight -= len(offsets)
-        self.rows.add(group_queue[0], queue.order.is_active)
+        self.rows.add(group, queue.order.is_active)
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)
         queue.add(PopId(offsets[0], stamped_ms), checkpoint)
-        return ()
 
     @staticmethod
     def _may_take_over(queue: PopQueue, offsets: Sequence[int], stamped_ms: int) -> bool:

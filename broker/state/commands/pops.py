@@ -22,6 +22,7 @@ from dledger_py.broker.state.feature_level import (
     COHORTS,
     EXACT_ATTEMPTS,
     FAILURE_REPORTS,
+    FAIR_POPS,
     KEYED_POPS,
     LAST_ERRORS,
     LOST_CHUNKS,
@@ -40,6 +41,7 @@ from dledger_py.broker.state.lease_checks import (
 )
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
+    FairLeaseRequest,
     KeyedLeaseRequest,
     LeaseRequest,
     Run,
@@ -173,6 +175,20 @@ class PopDeferringMessages(PopMessages):
     """Like `PopKeyedMessages`, but with deferred keys. This requires feature level 7."""
 
     pops: tuple[DeferringPop, ...]
+
+
+@frozen(kw_only=True)
+class FairPop(DeferringPop):
+    """An unordered pop that admits messages in order to serve their message groups in turn."""
+
+    lease_requests: tuple[FairLeaseRequest, ...]
+
+
+@frozen(kw_only=True)
+class PopFairMessages(PopMessages):
+    """Like `PopDeferringMessages`, but without order. This requires feature level 10."""
+
+    pops: tuple[FairPop, ...]
 
 
 @frozen(kw_only=True)
@@ -667,7 +683,10 @@ def _lease(
             return Reason.OUTDATED
         if queue.is_rewinding:
             return Reason.OUTDATED
-    if hand_over(tables, pop.group, request, stamped_ms, ordered=pop.ordered):
+    is_fair = isinstance(request, FairLeaseRequest)
+    if is_fair and (pop.ordered or not tables.feature_level.has(FAIR_POPS)):
+        return Reason.INVALID_SETTING
+    if not is_fair and hand_over(tables, pop.group, request, stamped_ms, ordered=pop.ordered):
         effects += _complete(tables, group_queue, before)
         return Reason.OUTDATED  # The pop must search again.
     result = _pop(tables, group_queue, pop, request, stamped_ms)
@@ -705,9 +724,13 @@ def _pop(
             return Reason.INVALID_SETTING
         if not continues(request, next_admitted_offset(tables, group_queue), offset_range):
             return Reason.OUTDATED
+        if isinstance(request, FairLeaseRequest):
+            return tables.pops.pop_fair(group_queue, request, tables, **times)
         return tables.pops.pop_keyed(
             group_queue, request, tables, attempt_id=pop.attempt_id, **times
         )
+    if isinstance(request, FairLeaseRequest):
+        return Reason.OUTDATED
     if not are_ascending(request.runs, request.first_offset):
         return Reason.INVALID_SETTING
     if request.runs and request.next_offset < sum(request.runs[-1]):

@@ -153,6 +153,7 @@ class PullConsumer(PopConsumer):
 KINDS = {
     "pull": PullConsumer,
     "pop": PopConsumer,
+    "fair": lambda harness: PopConsumer(harness, {"fair": True}),
     "ordered": lambda harness: PopConsumer(harness, {"order": True}),
     "keyed": lambda harness: PopConsumer(harness, {"order": True, "by_message_group": True}),
     "lite": LiteConsumer,

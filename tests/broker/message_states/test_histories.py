@@ -77,7 +77,7 @@ class History:
         consumer.fail(delivery)
         self.failed[delivery.body] = consumer.harness.now_ms + RETRY_MS
         is_keyed = consumer.options.get("by_message_group") or consumer.topic != "orders"
-        for later in list(self.held) if is_keyed or consumer.options else ():
+        for later in list(self.held) if is_keyed or consumer.options.get("order") else ():
             if not is_keyed or later[0].body[0] == delivery.body[0]:
                 consumer.fail(later[0])
                 self.held.remove(later)

@@ -52,8 +52,8 @@ def test_other_keys_are_delivered_behind_a_blocked_backlog(harness):
 )
 def test_every_kind_of_pop_receives_the_deferred_messages(harness, how):
     harness.send_keyed(backlog("a", 40) + " b0")
-    first, _unfinished = harness.pop_keyed(), harness.pop_keyed()
-    for handle in first.handles:
+    *finished, _unfinished = harness.pop_keyed().handles
+    for handle in finished:
         harness.ack(handle)
     harness.advance(INVISIBLE_MS)
     assert 3 == harness.machine.offsets.get(*QUEUE)

@@ -100,14 +100,13 @@ def test_a_repeated_attempt_id_returns_the_same_group(harness):
 
 def test_the_look_ahead_stops_at_its_limit_and_loses_nothing(harness, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MAX", 3)
-    harness.send_keyed("a1 a2 a3 a4 b1")
-    first = harness.pop_keyed(1)
-    assert words(harness.pop_keyed(1)) == ""
+    harness.send_keyed("a1 b1 c1 a2 d1")
+    first = harness.pop_keyed()
+    assert [words(first), words(harness.pop_keyed())] == ["a1 b1 c1", ""]
     assert harness.machine.pops.keyed_messages.total == 3
-    harness.ack(first.handles[0])
-    second = harness.pop_keyed(1)
-    harness.ack(second.handles[0])
-    assert [words(second), words(harness.pop_keyed())] == ["a2", "a3 a4 b1"]
+    for handle in first.handles:
+        harness.ack(handle)
+    assert words(harness.pop_keyed()) == "a2 d1"
 
 
 def test_a_repeated_pop_releases_the_rest_of_the_lost_response(harness):
