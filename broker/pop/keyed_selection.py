@@ -22,7 +22,7 @@ docs/decisions/order-per-message-group.md explains the design.
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice, takewhile, zip_longest
+from itertools import chain, islice, takewhile, zip_longest
 from typing import Final
 
 from attrs import define, evolve, field
@@ -72,6 +72,12 @@ cannot stop the others.
 KEY_SHARE: Final = 128
 """How many admitted messages a key may have. The share is smaller if there are many keys."""
 
+BACKLOG_SHARE: Final = 16
+"""The share while the look-ahead is far from the end, which it reaches sooner by passing keys."""
+
+SPARE_KEYS: Final = 32
+"""How many more keys a pop considers than it needs, because a refill may find no message."""
+
 OTHER_TAG_RECHECK_MS: Final = 2_000
 """How often a waiting pop checks whether a tag that blocks a key has expired."""
 
@@ -110,7 +116,9 @@ class KeyedSelection:
     _next_offset: int = field(init=False)
     _reserved: frozenset[int] = field(default=frozenset(), init=False)
     _line: dict[int, Place] = field(factory=dict, init=False)
-    """The keys that are free for this pop, including those that need a refill."""
+    """The first keys that are free for this pop, including those that need a refill."""
+    _waiting_count: int = field(default=0, init=False)
+    """The number of keys that are not blocked."""
     _free: dict[int, list[int]] = field(factory=dict, init=False)
     """The leading offsets of each key that the pop may receive."""
     _rounds_max: int | None = field(default=None, init=False)
@@ -194,21 +202,23 @@ class KeyedSelection:
             keys.update(repeated, indexes.unblock_ms.keys_up_to(now_ms))
         if self.proposed and not self.query.ordered:
             keys.update(waiting.admitted, waiting.moved)
-        first_keys = sorted(
-            (offset, key)
-            for key in keys - self._reserved
-            if (offset := waiting.first_offset(key)) is not None
-        )
-        left = self.query.left_offsets | self._for_others(
-            offset for offset, _key in first_keys if offset in order.held
-        )
-        for offset, key in first_keys:
-            if (offset in left and offset in order.held) or self._runs_elsewhere(key):
+        keys -= self._reserved
+        self._waiting_count = len(keys)
+        unserved = sorted(keys.difference(self.turns) | (keys & repeated), key=waiting.sort_offset)
+        served = filter((keys - repeated).__contains__, self.turns)
+        line_max = len(unserved) + self._keys_max + SPARE_KEYS
+        others = self._for_others(waiting.sort_offset(key) for key in keys if key in order.by_key)
+        for key in chain(unserved, served):
+            if (offset := waiting.first_offset(key)) is None or self._runs_elsewhere(key):
                 continue
-            first = order.held.get(offset)
-            if first is None or first.key != key or not first.is_suspect:
+            first = order.held.get(offset) if key in order.by_key else None
+            if first is not None and (offset in others or offset in self.query.left_offsets):
+                continue
+            if first is None or not first.is_suspect:
                 is_repeated = key in repeated
                 self._line[key] = (-1, offset) if is_repeated else place_of(self.turns, key, offset)
+                if len(self._line) == line_max:
+                    return
             elif first.deaths > self.query.deaths_max:
                 self._blocked_ms.append(now_ms + RECHECK_MS)
             else:
@@ -310,11 +320,14 @@ class KeyedSelection:
         if not (query.keyed or query.fair) or (room := self._room()) <= 0:
             return
         # If too many keys wait already, the served ones do not give way to unexamined messages.
-        gives_way = len(line) < min(TURN_KEYS_MAX, room)
+        gives_way = self._waiting_count < min(TURN_KEYS_MAX, room)
         due = {key for key, place in line.items() if not gives_way or place[0] < self.first_offset}
         if self._is_satisfied(due):
             return
         share, scan = self._share(room), self._scan(self.first_offset)
+        end = self.broker.queues.next_offset(*query.group_queue[1:])
+        if gives_way and end - self.first_offset > KEYED_MESSAGES_MAX // 2:
+            share = min(share, BACKLOG_SHARE)
         others, others_end = set[int](), 0
         for offset, key, properties in scan:
             offsets = waiting.offsets(key)

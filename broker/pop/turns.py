@@ -15,7 +15,7 @@ from attrs import define, field
 from dledger_py.broker.state.pops import GroupQueue
 
 TURN_KEYS_MAX: Final = 1_024
-"""While this many keys wait in a queue, its pops do not look for more. Each pop sorts them."""
+"""While this many keys wait in a queue, its pops do not look for more. They use up its places."""
 
 REMEMBERED_MAX: Final = 100_000
 """The limit on the turns of all queues, which take about 20 MB. At the limit, all are forgotten."""
@@ -38,7 +38,7 @@ class Turns:
     _sequence_number: int = 0
 
     def of(self, group_queue: GroupQueue) -> Mapping[int, Place]:
-        """Return the place that each key took when it was last served."""
+        """Return the place that each key took when it was last served, lowest first."""
         return self._by_queue.get(group_queue, {})
 
     def record(self, group_queue: GroupQueue, keys: Iterable[int], last_offset: int) -> None:

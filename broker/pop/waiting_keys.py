@@ -70,6 +70,10 @@ class WaitingKeys:
             return next(iter(self.order.by_key[key].held))
         return offsets[0] if (offsets := self.admitted.get(key)) else self.deferred.get(key)
 
+    def sort_offset(self, key: int) -> int:
+        """Like `first_offset`, but return 0 if the key has no messages left."""
+        return self.first_offset(key) or 0
+
     def deferred_between(self, first: int, last: int) -> set[int]:
         """Return the keys that are deferred from an offset in this inclusive range."""
         keys = set(self.order.indexes().deferred_offset.keys_between(first, last)) - self.moved

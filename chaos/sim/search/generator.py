@@ -126,7 +126,16 @@ class _Author:
             self._add(
                 Consume(name="late", group="archive", kind=kind, topics=UNREAD_TOPIC, work_s=1.0)
             )
+        self._make_pops_fair(Random(f"{seed}/fair"))
         return Story(seed, self.layout, tuple(self.steps))
+
+    def _make_pops_fair(self, random: Random) -> None:
+        """Make none, some or all of the unordered pop consumers fair."""
+        share = random.choice((0.0, 0.5, 1.0))
+        for index, step in enumerate(self.steps):
+            if isinstance(step.action, Consume) and step.action.kind is Kind.POP:
+                action = evolve(step.action, is_fair=random.random() < share)
+                self.steps[index] = evolve(step, action=action)
 
     # ---- chance
 

@@ -70,6 +70,8 @@ class Consume(Action):
     """Whether its graceful stop interrupts the running handlers."""
     starts_last: bool = False
     """Whether a pop consumer or a worker asks to start at the end, as push consumers do."""
+    is_fair: bool = False
+    """Whether an unordered pop consumer serves the keys in turn."""
     concurrency: int = 1
     lease_s: float = 20.0
     attempts: int = 0
@@ -104,6 +106,7 @@ class Consume(Action):
                 attempts=self.attempts,
                 lease_s=self.lease_s,
                 starts_last=self.starts_last,
+                is_fair=self.is_fair,
                 began_s=trio.current_time(),
             )
             stage.history.consumers.append(record)
@@ -282,6 +285,7 @@ class _Application:
             invisible_s=action.lease_s,
             ordered=kind.is_ordered,
             order_by="message_group" if kind is Kind.KEYED_POP else "queue",
+            fair=action.is_fair,
         )
 
     # ---- the worker

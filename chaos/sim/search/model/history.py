@@ -184,6 +184,7 @@ class Consumer(Span):
     """The consumer's own limit, or 0."""
     lease_s: float
     starts_last: bool = False
+    is_fair: bool = False
     joined_s: float = inf
     """When the call that subscribes it returned."""
     stopping_s: float = inf

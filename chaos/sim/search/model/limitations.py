@@ -54,7 +54,7 @@ class Limitation(Enum):
         situation="One consumer group has push and pop consumers, ordered and unordered ones, or"
         " clustering and broadcasting ones, as during a deployment that changes the kind.",
         effect="Messages can be repeated: those that pops received before the last commit of the"
-        " push consumers, and those after the first message that ordered pops had not"
+        " push consumers, and those after the first message that ordered or fair pops had not"
         " acknowledged. The retry of an unordered consumer does not block its key, and an ordered"
         " consumer counts its attempts from the start. A push"
         " consumer's commits are ignored during an ordered lease, so its messages count as"

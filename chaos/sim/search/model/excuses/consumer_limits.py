@@ -167,9 +167,10 @@ def finished_by_another_kind(case: Case) -> object:
     share_no_locks = kinds == {Kind.PUSH, Kind.ORDERED_PUSH}
     if (pops_unregistered or share_no_locks) and later.consumer.began_s < run.confirmed_s:
         return True
-    if run.consumer.kind.pulls or not run.consumer.kind.is_ordered:
+    is_fair = any(consumer.is_fair for consumer in case.delivery.consumers)
+    if run.consumer.kind.pulls or not (run.consumer.kind.is_ordered or is_fair):
         return False
-    # Push consumers start at the first message of the queue that ordered pops have not finished.
+    # Push consumers start at the first message that ordered or fair pops have not finished.
     runs = [other for other in case.history.runs if other.consumer in case.delivery.consumers]
     finished = {other.message for other in runs if other.confirmed_s <= run.confirmed_s}
     has_pushed = any(r.consumer.kind.pulls and r.overlaps(run.began_s, later.began_s) for r in runs)
