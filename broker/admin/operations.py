@@ -115,7 +115,10 @@ class StatusHandler:
         state = self.broker.state
         groups = sorted({*readers_of(state, request.topic), *online_groups})
         ordered = state.locks.groups_of(request.topic) | {
-            key[0] for key, queue in state.pops.of_topic(request.topic) if queue.order.is_active
+            key[0]
+            for key, queue in state.pops.of_topic(request.topic)
+            # Fair pops also admit messages, but they have checkpoints.
+            if queue.order.is_active and not (queue.checkpoints and queue.order.is_undelivered)
         }
         body = GroupList(
             group_list=tuple(groups),

@@ -126,6 +126,9 @@ class PopSelection:
         in_flight = (
             0 if queue is None else queue.unordered_count if may_be_fair else queue.in_flight
         )
+        if query.fair and in_flight > pops.IN_FLIGHT_MAX // 2:
+            # Otherwise, the postponed messages of one key could take the room of the others.
+            self.redelivery.current.move_early(query.group_queue)
         if in_flight >= pops.IN_FLIGHT_MAX:
             broker.limits.record("messages_in_flight_per_queue", f"group {group}")
             raise InFlightLimitReached

@@ -17,7 +17,7 @@ The first two need feature level 8. The leader proposes them as a lease request 
 
 from itertools import islice
 
-from dledger_py.broker.state.feature_level import MODE_CHANGES
+from dledger_py.broker.state.feature_level import FAIR_POPS, MODE_CHANGES
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest
 from dledger_py.broker.state.locks import QueueLock
@@ -44,7 +44,9 @@ def may_lock(tables: Tables, group_queue: GroupQueue, now_ms: int) -> bool:
 def may_renew(tables: Tables, group_queue: GroupQueue, now_ms: int) -> bool:
     """Check that a renewal would not revive an ordered lease in a queue that has been locked."""
     queue = tables.pops.get(group_queue)
-    return not (queue and queue.order.held and blocking_lock(tables, group_queue, now_ms))
+    if not (queue and queue.order.held and blocking_lock(tables, group_queue, now_ms)):
+        return True
+    return tables.feature_level.has(FAIR_POPS) and queue.order.is_undelivered
 
 
 def waiting_sequences(order: OrderedQueue, now_ms: int) -> list[OrderedState]:

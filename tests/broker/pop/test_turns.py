@@ -6,9 +6,11 @@ from random import Random
 import pytest
 
 from dledger_py.broker.pop import key_scan, keyed_selection
+from dledger_py.broker.state import pops
 from dledger_py.broker.state.feature_level import FAIR_POPS
 from dledger_py.remoting.commands.resets import ResetOffsets
 from dledger_py.remoting.wire import properties as props
+from tests.broker.consume.lock_requests import lock
 from tests.broker.delay.delay_harness import advance_clock
 from tests.broker.message_states.consumers import counts_of
 from tests.broker.pop.ordering_harness import OrderingHarness
@@ -115,6 +117,24 @@ def test_a_failed_message_of_a_fair_pop_blocks_nothing_and_is_retried(harness):
     harness.advance(1000)
     again = harness.pop(**FAIR)
     assert ([b"a1"], [1]) == (again.bodies, again.times)
+
+
+def test_the_postponed_messages_of_one_key_leave_room_for_other_keys(harness, monkeypatch):
+    monkeypatch.setattr(pops, "IN_FLIGHT_MAX", 8)
+    send(harness, "a" * 20)
+    for _ in range(4):
+        for handle in harness.pop(max_msg_nums=3, **FAIR).handles:
+            harness.change(handle, INVISIBLE_MS, suspend=True)
+        harness.advance(1)
+    send(harness, "b")
+    assert b"b" in harness.pop(max_msg_nums=2, **FAIR).bodies
+
+
+def test_a_lock_does_not_prevent_the_renewal_of_a_fair_pop(harness):
+    send(harness, "aaab")
+    handle, _other = harness.pop(max_msg_nums=2, **FAIR).handles
+    assert [0] == lock(harness, "push", 0)
+    assert 0 == harness.change(handle, INVISIBLE_MS).code
 
 
 @pytest.mark.parametrize("text", ["-1 -2 -3 -4", "a1 a2 a3 a4"])
