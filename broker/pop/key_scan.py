@@ -72,12 +72,12 @@ class KeyScan:
 
     def _examine_window(self) -> Generator[KeyedMessage, None, bool]:
         """Yield the next messages. Return True if they have ended with a skip."""
-        units = self.window(LOOK_AHEAD_STEP - self.examined_count)
+        units, count_max = self.window(), LOOK_AHEAD_STEP - self.examined_count
         if not units:
             self.next_offset = int(min(units.next_offset, self.end))
         messages = self.reader.read_properties(units, expected=self.expected, nowait=True)
         run_length, skip_after = 0, SKIP_AFTER
-        for offset, properties in zip(units.offsets, messages, strict=False):
+        for offset, properties in zip(units.offsets[:count_max], messages, strict=False):
             if offset >= self.end:
                 self.next_offset = int(self.end)
                 break

@@ -128,6 +128,8 @@ class KeyedSelection:
     _refills: dict[int, Refill] = field(factory=dict, init=False)
     _suspect: OrderedMessage | None = field(default=None, init=False)
     _blocked_ms: list[int] = field(factory=list, init=False)
+    _miss: BlockingIOError | ArchiveUnavailable | None = field(default=None, init=False)
+    """Why the look-ahead or a refill has stopped at records that are not available."""
 
     def __attrs_post_init__(self) -> None:
         self._next_offset = self.first_offset
@@ -141,12 +143,8 @@ class KeyedSelection:
 
         **Raises** `BlockingIOError` if records must be read from disk first.
         """
-        self._form_line()
-        if self._suspect is not None:
-            return self._selected(bytes_max)
-        miss = self._attempt(self._look_ahead)
-        miss = self._take_turns() or miss
-        if type(miss) is BlockingIOError and self.query.reader is None:
+        self._find_free_keys()
+        if type(miss := self._miss) is BlockingIOError and self.query.reader is None:
             raise miss  # Otherwise, the admitted keys could starve the others.
         if self._free or self._refills or self._next_offset > self.first_offset:
             return self._selected(bytes_max)
@@ -176,14 +174,14 @@ class KeyedSelection:
         windows = [reader.read_properties(window, expected=self.limit) for window in units]
         return lambda: [list(islice(window, count)) for window in windows]
 
-    @staticmethod
-    def _attempt(step: Callable[[], None]) -> Exception | None:
-        """Run a step, and return the error if it stopped at records that are not available."""
-        try:
-            step()
-        except (BlockingIOError, ArchiveUnavailable) as error:
-            return error
-        return None
+    def _find_free_keys(self) -> None:
+        self._form_line()
+        if self._suspect is None:
+            try:
+                self._look_ahead()
+            except (BlockingIOError, ArchiveUnavailable) as error:
+                self._miss = error.with_traceback(None)
+            self._take_turns()
 
     @property
     def _keys_max(self) -> int:
@@ -228,16 +226,16 @@ class KeyedSelection:
     def _keys_in_turn(self) -> list[int]:
         return sorted(self._line, key=self._line.__getitem__)
 
-    def _take_turns(self) -> Exception | None:
-        """Choose the first keys in the line. Return the error if a refill lacked its records."""
-        waiting, miss, examined_count = self.waiting, None, 0
+    def _take_turns(self) -> None:
+        """Choose the first keys in the line, and refill those that need it."""
+        waiting, may_refill, examined_count = self.waiting, True, 0
         for key in self._keys_in_turn():
-            if not waiting.offsets(key) and key not in self._refills and miss is None:
+            if not waiting.offsets(key) and key not in self._refills and may_refill:
                 if examined_count < 2 * LOOK_AHEAD_STEP:
                     try:
                         examined_count += SKIP_AFTER + self._refill(waiting.deferred[key])
                     except (BlockingIOError, ArchiveUnavailable) as error:
-                        miss = error
+                        self._miss, may_refill = error.with_traceback(None), False
                 elif self._free:  # The next pop continues with this key, which keeps its turn.
                     self._rounds_max = 1
                     break
@@ -246,7 +244,6 @@ class KeyedSelection:
                 self._free[key] = deliverable_prefix(waiting.order, offsets)
                 if len(self._free) == self._keys_max:
                     break
-        return miss
 
     def _for_others(self, offsets: Iterable[int]) -> set[int]:
         """Return the offsets that have other consumers' tags, and arrange to check them again.

@@ -9,7 +9,7 @@ from dledger_py.client import connect
 from dledger_py.client.pop.options import pop_options
 
 
-async def test_keys_take_turns_within_their_level_until_the_group_is_idle(rocketmq):
+async def test_keys_take_turns_within_their_level_while_the_clock_waits(rocketmq):
     await rocketmq.create_topic("t", queues=2, type="PRIORITY")
     started = []
 
@@ -33,10 +33,9 @@ async def test_keys_take_turns_within_their_level_until_the_group_is_idle(rocket
                 trio.open_nursery() as nursery,
             ):
                 nursery.start_soon(handle, messages)
-                await rocketmq.wait_idle()
+                await rocketmq.clock.advance(minutes=1, patience_s=30)
                 assert ["a", "b", "c", *"a" * 199, "low"] == started
-                await rocketmq.clock.advance(minutes=6)
-                await rocketmq.wait_idle()
+                await rocketmq.clock.advance(minutes=6, patience_s=30)
                 assert ["b"] == started[203:]
                 messages.stop()
 
