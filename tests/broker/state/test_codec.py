@@ -95,7 +95,7 @@ def test_a_replaced_message_matches_its_golden_bytes() -> None:
 
 
 def test_every_tag_has_golden_bytes() -> None:
-    tags = {int(path.name[:2]) for path in GOLDEN.glob("*.hex")}
+    tags = {int(path.name.partition("-")[0]) for path in GOLDEN.glob("*.hex")}
 
     assert {put_messages.TAG, *CONDITIONAL_PUT_DECODERS, *COMMANDS} == tags
 
