@@ -134,7 +134,7 @@ def test_a_lock_does_not_prevent_the_renewal_of_a_fair_pop(harness):
     send(harness, "aaab")
     handle, _other = harness.pop(max_msg_nums=2, **FAIR).handles
     assert [0] == lock(harness, "push", 0)
-    assert 0 == harness.change(handle, INVISIBLE_MS).code
+    assert 0 == harness.change(handle, INVISIBLE_MS, retry=False).code
 
 
 @pytest.mark.parametrize("text", ["-1 -2 -3 -4", "a1 a2 a3 a4"])
