@@ -4,6 +4,7 @@ import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from itertools import groupby
 from typing import Any
 from uuid import UUID
 
@@ -92,6 +93,15 @@ def test_jobs_run_by_priority_and_then_in_order(app, note, calls, rocketmq, rock
     with rocketmq_worker(app) as worker:
         worker.wait_idle()
     assert ["delayed", "keyed", "urgent", 0, 1, 2, "last"] == calls
+
+
+def test_new_tenants_do_not_wait_for_the_backlogs_of_busy_ones(app, note, calls, rocketmq_worker):
+    tenants = [f"busy-{number}" for number in range(10) for _ in range(30)] + ["new-1", "new-2"]
+    for tenant, same in groupby(tenants):
+        app.enqueue_many(map(note.using(fair_key=tenant).prepare, same))
+    with rocketmq_worker(app) as worker:
+        worker.wait_idle()
+    assert (set(tenants), sorted(tenants)) == (set(calls[:24]), sorted(calls))
 
 
 def test_a_bulk_enqueue_splits_what_one_batch_cannot_hold(app, note, rocketmq):

@@ -132,10 +132,10 @@ class _Author:
         return Story(seed, self.layout, tuple(self.steps))
 
     def _make_pops_fair(self, random: Random) -> None:
-        """Make none, some or all of the unordered pop consumers fair."""
+        """Make none, some or all of the unordered pop consumers and workers fair."""
         share = random.choice((0.0, 0.5, 1.0))
         for index, step in enumerate(self.steps):
-            if isinstance(step.action, Consume) and step.action.kind is Kind.POP:
+            if isinstance(step.action, Consume) and step.action.kind in (Kind.POP, Kind.WORKER):
                 action = evolve(step.action, is_fair=random.random() < share)
                 self.steps[index] = evolve(step, action=action)
 

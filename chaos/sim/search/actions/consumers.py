@@ -324,6 +324,7 @@ class _Application:
                 from_="last" if action.starts_last else "first",
                 concurrency=action.concurrency,
                 ordered=action.kind.is_ordered,
+                fair=action.is_fair,
                 **options,
             )(handle)
         addresses = self.stage.cluster_url(CONSUMER, self.program)
