@@ -132,7 +132,9 @@ NEWEST_PYTHON: Final = evolve(
 )
 
 SELENIUM: Final = _extra("browser", "selenium")
-FRAMEWORKS: Final = _extra("integrations", "celery, fastapi, flask, gevent, gunicorn, uvicorn")
+FRAMEWORKS: Final = _extra(
+    "integrations", "celery, fastapi, flask, gevent, gunicorn, psycopg, uvicorn"
+)
 DJANGO: Final = _extra("django-suite", "django.tasks, psycopg, pytest_django")
 ATHERIS: Final = _extra("fuzz", "atheris")
 SPHINX: Final = Need(

@@ -59,6 +59,7 @@ TESTS = {
     "obstore": ("storage/test_conditional_writes.py", "storage/test_s3_store.py"),
     "prometheus-client": ("monitoring/test_client.py", "monitoring/test_endpoint.py"),
     "protobuf": ("proxy/test_receives.py", "proxy/test_sends.py", "proxy/test_telemetry.py"),
+    "psycopg": ("integrations/check_notes.py",),
     "pytest": _FIXTURES,
     "pytest-trio": _FIXTURES,
     "pyyaml": ("admin/test_plain_acl.py",),
