@@ -25,6 +25,7 @@ from tests.released.surface import MODULES as PUBLIC_MODULES  # noqa: E402
 SECTIONS = {
     "Getting started": ["docs/README", "docs/guide/tutorial", "docs/guide/concepts"],
     "Guide: applications": [
+        "docs/guide/applications/tasks",
         "docs/guide/applications/worker",
         "docs/guide/applications/client",
         "docs/guide/applications/*",

@@ -37,7 +37,9 @@ MODULES = (
     "dledger_py.cluster.errors",
     "dledger_py.cluster.local",
     "dledger_py.embedded",
+    "dledger_py.integrations.sqlalchemy",
     "dledger_py.ledger",
+    "dledger_py.tasks",
     "dledger_py.testing",
     "dledger_py.worker",
 )
