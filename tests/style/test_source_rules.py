@@ -45,6 +45,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/client/transport/thread_calls.py",  # The waiting thread raises the exception.
     "dledger_py/worker/hooks.py",  # `isolate` throws the exception into the handler.
     "dledger_py/worker/threads.py",  # The waiting task raises the exception.
+    "dledger_py/worker/wrappers.py",  # It throws the exception into the call.
     "dledger_py/client/transactions.py",  # A user's `check` may raise anything.
     "dledger_py/console/app.py",
     "dledger_py/console/server.py",
@@ -98,6 +99,7 @@ STANDARD_LIBRARY_NAMES = {
     *("_asdict", "_fields", "_make", "_replace"),  # These belong to named tuples.
     *("_exit", "_getframe", "_ntuple_diskusage"),
 }
+DOCUMENTED_NAMES = {"_meta"}  # Django documents `Model._meta` as public.
 PRIVATE_MODULE = re.compile(r"(?!dledger_py)\w+(\.\w+)*[.:]_[a-z]")
 TEST_FILE = re.compile(r"(^|/)(test|check)_\w+\.py$")
 POLLING_ALLOWED = {
@@ -263,7 +265,7 @@ def library_internals_stay_in_their_modules(tree: ast.Module, name: str) -> Iter
                 yield f"{node.lineno}: {package}{alias.name} is private to another library"
             if package and not package.startswith("dledger_py") and alias.name[0].isupper():
                 foreign.add(alias.asname or alias.name)
-    known = _own_private_names() | STANDARD_LIBRARY_NAMES
+    known = _own_private_names() | STANDARD_LIBRARY_NAMES | DOCUMENTED_NAMES
     for node in nodes_of(tree, ast.Attribute):
         if node.attr.startswith("_") and not node.attr.endswith("_") and node.attr not in known:
             yield f"{node.lineno}: {node.attr} is private to another library"
@@ -344,9 +346,8 @@ def test_every_module_is_used() -> None:
     imported |= {"bench.worker.worker_app", "chaos.workloads.worker_app"}  # `dledger worker` does.
     imported.add("dledger_py.integrations.kombu.transport")  # Kombu imports this.
     table = "dledger_py.integrations.django.table"  # Django imports these modules by their names.
-    imported |= {
-        f"{table}.{name}" for name in ("admin", "apps", "migrations.0001_initial", "runner")
-    }
+    migrations = ("migrations.0001_initial", "migrations.0002_topics_and_claims")
+    imported |= {f"{table}.{name}" for name in ("admin", "apps", "runner", *migrations)}
     imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
     for entry in COMMANDS.values():  # `dledger` imports these on first use.
         imported |= {f"dledger_py.cli.{name}" for name in (entry.module, *entry.subcommand_modules)}
