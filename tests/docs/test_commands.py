@@ -1,5 +1,6 @@
 """Tests that every command and option shown in the manual exists."""
 
+import ast
 import re
 import shlex
 from importlib.util import find_spec
@@ -74,7 +75,10 @@ def wrong_with_make(words: list[str]) -> str | None:
 
 
 def wrong_with_python(words: list[str]) -> str | None:
-    """Return a complaint if the module or program does not exist."""
+    """Return a complaint if the module or program does not exist. **Raises** SyntaxError."""
+    if words[0] == "-c":
+        ast.parse(words[1])
+        return None
     if words[0] == "-m":
         return None if find_spec(words[1]) else f"no module {words[1]}"
     return None if (ROOT / words[0]).is_file() else f"no file {words[0]}"

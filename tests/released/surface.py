@@ -12,6 +12,7 @@ import importlib
 import inspect
 import json
 import sys
+from annotationlib import Format
 from enum import Enum
 
 import attrs
@@ -173,7 +174,7 @@ def _parameters(function):
     if not callable(function):
         return None
     try:
-        signature = inspect.signature(function)
+        signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
     except TypeError, ValueError:
         return None
     return [_parameter(parameter) for parameter in signature.parameters.values()]
