@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from http.client import HTTPException
 from itertools import count
 
+import psycopg
 import pytest
 import trio
 from attrs import Factory, define
@@ -24,6 +25,8 @@ from tests.polling import block_until, wait_until
 FOLDER = ROOT / "examples" / "integrations"
 TENANTS = ("acme", "globex", "initech")
 UPLOAD_INTERVAL_S = 0.2
+BACKLOG_MAX = 20
+"""Between the faults, this many unfinished documents pause the load, as on a busy machine."""
 RECOVERY_S = 180
 """A killed worker's jobs return after 30 s, and a job's third retry follows after a minute."""
 
@@ -174,12 +177,22 @@ class Load:
     acknowledged: dict[str, str] = Factory(dict)
     """The expected text for each document's id."""
     unacknowledged: list[str] = Factory(list)
+    is_forced: bool = False
+    """Whether the uploads continue whatever the backlog, and without a query for it."""
 
     async def run(self):
         for number in count():
             next_s = trio.current_time() + UPLOAD_INTERVAL_S
-            await run_sync(self._upload, number)
+            if self.is_forced or await run_sync(self._has_room):
+                await run_sync(self._upload, number)
             await trio.sleep_until(next_s)
+
+    def _has_room(self):
+        backlog = "SELECT count(*) FROM documents WHERE state <> 'DONE'"
+        try:
+            return self.pipeline.database.query(backlog)[0][0] < BACKLOG_MAX
+        except psycopg.OperationalError:  # The database was killed during the query.
+            return True
 
     def _upload(self, number):
         pages = [f"page {page} of upload {number}" for page in range(1 + number % 5)]
@@ -203,6 +216,7 @@ class Load:
     async def wait_working(self):
         """Wait until a new upload has been merged, and another job is running."""
         await self.wait_acknowledged(5)
+        self.is_forced = False
         newest, query = next(reversed(self.acknowledged)), self.pipeline.database.query
         is_merged = "SELECT EXISTS (SELECT FROM merges WHERE document_id >= %s)"  # Ids ascend.
         is_running = "SELECT EXISTS (SELECT FROM dledger_tasks WHERE status = 'RUNNING')"
@@ -283,6 +297,7 @@ async def test_every_upload_is_merged_once_although_each_part_is_killed(tmp_path
                 nursery.start_soon(load.run)
                 await load.wait_working()
                 for fault in FAULTS:
+                    load.is_forced = True
                     await fault(pipeline, cluster, load)
                     restarted_s = trio.current_time()
                     await load.wait_working()
