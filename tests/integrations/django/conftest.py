@@ -9,7 +9,7 @@ from django.db import connections
 from django.test import override_settings
 
 from tests.integrations.django.example import FOLDER, Example
-from tests.integrations.django.postgres import Postgres
+from tests.postgres import Postgres
 
 
 @pytest.fixture(scope="session")
