@@ -154,6 +154,10 @@ test-django: $(READY)  ## suite: The Django integration and its task backends, w
 	$(INSTALL) '.[django-suite]' --quiet
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
 
+test-tasks: $(READY)  ## suite: The table of tasks with Django and SQLAlchemy, on a PostgreSQL that fails
+	$(INSTALL) '.[tasks-suite]' --quiet
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/tasks/databases/check_*.py
+
 test-celery: $(READY)  ## suite: Celery's and Kombu's own integration suites, against the transport
 	$(BIN)/python -m tests.integrations.upstream $(SUITE) $(PYTEST_OPTIONS)
 

@@ -135,7 +135,8 @@ SELENIUM: Final = _extra("browser", "selenium")
 FRAMEWORKS: Final = _extra(
     "integrations", "celery, fastapi, flask, gevent, gunicorn, psycopg, uvicorn"
 )
-DJANGO: Final = _extra("django-suite", "django.tasks, psycopg, pytest_django")
+DJANGO: Final = _extra("django-suite", "django.tasks, psycopg_pool, pytest_django")
+TASKS: Final = _extra("tasks-suite", "alembic, asyncpg, django.tasks, psycopg")
 ATHERIS: Final = _extra("fuzz", "atheris")
 SPHINX: Final = Need(
     name="the extra `docs`",

@@ -176,6 +176,13 @@ PARTS: Final = (
         (needs.JAVA, needs.FRAMEWORKS, needs.POSTGRESQL),
     ),
     Part("django", 5, SHARED, "test-django", (needs.DJANGO, needs.POSTGRESQL)),
+    Part(
+        "tasks",
+        25,
+        SHARED,
+        "test-tasks PYTEST_OPTIONS=--exhaustive",
+        (needs.TASKS, needs.POSTGRESQL),
+    ),
     Part("celery", 30, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), CELERY_SKIPS),
     Part(
         "dependencies",

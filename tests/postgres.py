@@ -36,6 +36,10 @@ class Postgres:
             self._process.send_signal(signal.SIGINT)
             self._process.wait()
 
+    def execute(self, statement):
+        arguments = ("-h", self.folder, "-U", "postgres", "-X", "-c", statement)
+        assert 0 == self._run("psql", *arguments).wait()
+
     def _run(self, program, *arguments):
         found = sorted(Path("/usr/lib/postgresql").glob(f"*/bin/{program}"))
         assert found, "PostgreSQL is missing; run `apt-get install postgresql`"

@@ -15,6 +15,7 @@ from tests.dependencies.libraries import EXTRAS, ROOT, TESTS, lowest, requiremen
 
 BUILD = ROOT / "build" / "dependencies"
 TOOLS = (
+    "aiosqlite",
     "gevent",
     "greenback",
     "h2",

@@ -10,7 +10,10 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
-EXTRAS = ("celery", "compression", "django", "integrations", "migration", "reload", "s3", "test")
+EXTRAS = (
+    *("celery", "compression", "django", "integrations", "migration"),
+    *("reload", "s3", "sqlalchemy", "test"),
+)
 
 _EVENT_LOOPS = (
     "client/test_quickstart.py",
@@ -66,6 +69,7 @@ TESTS = {
     "rich": (*_COMMANDS, "cli/test_progress.py"),
     "rocksdict": ("migration/test_metadata.py",),
     "sniffio": ("worker/test_threads.py",),
+    "sqlalchemy": ("tasks/test_sqlalchemy.py",),
     "starlette": (*_CONSOLE, *_EXAMPLES),
     "structlog": ("runtime/test_logs.py", "runtime/test_process.py"),
     "tomlkit": ("machine/test_setup.py",),

@@ -113,6 +113,14 @@ def test_the_worker_command_refuses_an_unsupported_django(tmp_path, reserved_por
     assert "Traceback" not in result.stderr
 
 
+@pytest.mark.e2e
+def test_the_table_of_tasks_refuses_an_unsupported_sqlalchemy(tmp_path):
+    result = run_with("sqlalchemy", "2.0.40", "import dledger_py.integrations.sqlalchemy", tmp_path)
+
+    assert "sqlalchemy 2.0.40 is installed" in result.stderr
+    assert "dledger-py[sqlalchemy]" in result.stderr
+
+
 def test_a_django_worker_refuses_an_unsupported_asgiref(monkeypatch):
     monkeypatch.setattr(asgiref, "__version__", "3.11.0")
     with pytest.raises(UnsupportedVersion, match=r"asgiref 3\.11\.0 .*dledger-py\[django\]"):

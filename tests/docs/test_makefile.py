@@ -14,8 +14,8 @@ SUITES = {
     for name in (
         "test-all", "test-archive", "test-awkward", "test-celery", "test-console", "test-container",
         "test-dependencies", "test-django", "test-integrations", "test-kubernetes",
-        "test-migration", "test-quotas", "test-stable-clients", "test-wheel", "fuzz", "interop",
-        "interop-grpc", "monitoring", "sanitize", "site-rules",
+        "test-migration", "test-quotas", "test-stable-clients", "test-tasks", "test-wheel", "fuzz",
+        "interop", "interop-grpc", "monitoring", "sanitize", "site-rules",
     )
 }  # fmt: skip
 """The target that each name of a suite selects."""

@@ -53,6 +53,26 @@ assert "the task was cancelled" in browser.get(f"{URL}{result.id}/change/").text
 assert 403 == browser.post(f"{URL}{result.id}/change/").status_code
 assert "READY" == apply("retry")
 """
+MORE_TESTS = """
+
+@pytest.mark.django_db
+def test_without_a_commit():
+    assert "READY" == remind.get_result(remind.enqueue(1).id).status
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("round", range(2))
+def test_with_a_busy_worker(rocketmq, rocketmq_worker, settings, round):
+    settings.DLEDGER = {"NAME_SERVERS": rocketmq.address}
+    with rocketmq_worker(prepare_worker(app)) as worker:
+        results = [remind.enqueue(number) for number in range(30)]
+        worker.wait_idle()
+    assert {"SUCCESSFUL"} == {remind.get_result(result.id).status for result in results}
+
+@pytest.mark.django_db(transaction=True)
+def test_without_a_worker(rocketmq, settings):
+    settings.DLEDGER = {"NAME_SERVERS": rocketmq.address}
+    remind.enqueue(1)
+"""
 FAILING_CHECK = """
 from django.core import checks
 checks.register(lambda **_: [checks.Error("the shop is closed")])
@@ -163,14 +183,18 @@ def test_the_manual_quotes_the_example_accurately():
         assert code.strip() in (FOLDER / name.removeprefix("# ")).read_text()
 
 
-def test_the_manual_s_test_passes(example):
+@pytest.mark.parametrize("database", ["in-memory SQLite", "PostgreSQL"])
+def test_the_manual_s_test_passes(example, database, request):
+    if database == "PostgreSQL":
+        example.append("mysite/settings.py", request.getfixturevalue("postgres_settings"))
     (recipe,) = (
         code
         for code in read("docs/guide/applications/django.md").blocks("python")
         if "def test_" in code
     )
-    example.append("test_recipe.py", recipe)
+    example.append("test_recipe.py", recipe + MORE_TESTS)
     command = [sys.executable, "-m", "pytest", "test_recipe.py"]
     options = {"cwd": example.folder, "env": os.environ | example.variables}
     result = subprocess.run(command, capture_output=True, text=True, **options)
-    assert "1 passed" in result.stdout, result.stdout
+    # A test database that cannot be dropped causes only a warning.
+    assert re.search(r"= 5 passed in ", result.stdout), result.stdout

@@ -1,15 +1,12 @@
-"""`make suite NAME=django`: tests the table of tasks, on SQLite and on PostgreSQL."""
+"""`make suite NAME=django`: tests what only Django's table has, on SQLite and on PostgreSQL.
 
-import subprocess
-import sys
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
+`make suite NAME=tasks` tests what it shares with SQLAlchemy's.
+"""
+
+import json
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from importlib import import_module
-from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -17,19 +14,26 @@ from django.contrib import admin as django_admin
 from django.core import checks
 from django.core.management import call_command
 from django.db import connections, transaction
+from django.db.models import F
 from django.tasks import default_task_backend, signals
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
 from django.test import override_settings
+from django.utils import timezone
 
 from dledger_py.admin import Admin, job_actions
 from dledger_py.admin.jobs import list_jobs
-from dledger_py.client import NoRoute, Refused, Unreachable
-from dledger_py.integrations.django import get_client, handle_tasks, prepare_worker
+from dledger_py.integrations.django import handle_tasks, prepare_worker
+from dledger_py.tasks import runners
+from dledger_py.tasks.table.sender import Sender
+from dledger_py.tasks.table.tables import flush_tables
 from dledger_py.worker import Worker
 from tests.polling import block_until
+from tests.tasks.databases.short_times import SHORT_TIMES, forget_tables, shorten
 
 PACKAGE = "dledger_py.integrations.django"
 TOPIC = "tasks-default"
+
+on_one_database = pytest.mark.parametrize("shop", ["postgres"], indirect=True)
 
 
 def use_backend(path="table.backend.TableBackend", **options):
@@ -39,23 +43,24 @@ def use_backend(path="table.backend.TableBackend", **options):
 
 
 class Shop:
-    """The tasks, their table and a worker, which sweeps only when the test asks for it."""
+    """The tasks, their table and a worker. It is also the router, which chooses `alias`."""
 
-    def __init__(self, alias, rocketmq, rocketmq_worker, monkeypatch):
+    def __init__(self, alias, rocketmq, rocketmq_worker):
         self.alias, self.rocketmq, self._start = alias, rocketmq, rocketmq_worker
+        self.aliases = {alias}
         self.jobs = import_module("tests.integrations.django.jobs")
         self.jobs.calls.clear()
-        self.jobs.may_finish.clear()
         self.models = import_module(f"{PACKAGE}.table.models")
         self.runner = import_module(f"{PACKAGE}.table.runner")
-        self.rows = self.models.TaskRecord.rows
-        self.ahead_s = 0
-        clock = SimpleNamespace(time=lambda: time.time() + self.ahead_s, sleep=time.sleep)
-        for module in (self.models, self.runner):
-            monkeypatch.setattr(module, "time", clock)
-        monkeypatch.setattr(self.runner, "SWEEP_INTERVAL_S", 3600)
-        monkeypatch.setattr(f"{PACKAGE}.table.backend._paused_until", 0)
-        monkeypatch.setattr(f"{PACKAGE}.table.backend.SEND_TIMEOUT_S", 30)
+
+    def db_for_write(self, _model, **_hints):
+        return self.alias
+
+    def allow_migrate(self, alias, _app, **_hints):
+        return alias in self.aliases
+
+    def rows(self):
+        return self.models.TaskRecord.objects.using(self.alias)
 
     def task(self, name, **options):
         """Return a task with this backend's type, whichever test has imported its module."""
@@ -64,44 +69,32 @@ class Shop:
         )
 
     def worker(self, **options):
-        self.app = Worker()
-        handle_tasks(self.app, **options)
-        return self._start(prepare_worker(self.app))
+        flush_tables()
+        handle_tasks(app := Worker(), **options)
+        return self._start(prepare_worker(app))
 
-    def sweep(self, after_s=0):
-        """Let time pass, and sweep as another worker would."""
-        if after_s:
-            self.rocketmq.clock.advance(seconds=after_s, patience_s=0)
-        self.ahead_s += after_s
-        self.runner.TableRunner(Worker(), default_task_backend, "default", 1).sweep()
-
-    def own_sweep(self):
-        self.app._hooks[-1].function.__self__.sweep()
+    def sweep(self):
+        for sweeper in self.runner.TableRunner(default_task_backend, ["default"]).sweepers():
+            sweeper.sweep()
 
     def run_all(self, **options):
         with self.worker(**options) as worker:
             worker.wait_idle()
         return self.jobs.calls
 
-    def purge(self):
-        admin = Admin(self.rocketmq.address)
-        anyio.run(job_actions.purge, admin, TOPIC, TOPIC)
-
-    def copy_messages(self):
-        for message in self.rocketmq.messages(TOPIC):
-            get_client().send(TOPIC, message.body)
-
 
 @pytest.fixture(params=["default", "postgres"], ids=["sqlite", "postgres"])
 def shop(request, project, rocketmq, rocketmq_worker, monkeypatch):
     if (alias := request.param) == "postgres":
         request.getfixturevalue("running_postgres")
-    router = SimpleNamespace(db_for_write=lambda *_, **__: alias)
-    with use_backend(), override_settings(DATABASE_ROUTERS=[router]):
+    shop = Shop(alias, rocketmq, rocketmq_worker)
+    shorten(monkeypatch.setattr, **SHORT_TIMES)
+    with use_backend(), override_settings(DATABASE_ROUTERS=[shop]):
         call_command("migrate", database=alias, verbosity=0)
-        shop = Shop(alias, rocketmq, rocketmq_worker, monkeypatch)
         shop.rows().delete()
         yield shop
+        flush_tables()
+        forget_tables()
 
 
 def status(result):
@@ -109,44 +102,12 @@ def status(result):
     return result.status
 
 
-def test_a_task_runs_only_if_its_transaction_commits(shop):
-    with transaction.atomic(shop.alias):
-        shop.task("record").enqueue("committed")
-        with suppress(KeyError), transaction.atomic(shop.alias):
-            undone = shop.task("record").enqueue("savepoint")
-            raise KeyError
-        shop.rocketmq.assert_not_delivered(TOPIC)
-    assert ["committed"] == shop.run_all()
+def test_a_task_that_is_rolled_back_has_no_result(shop):
+    with suppress(KeyError), transaction.atomic(shop.alias):
+        undone = shop.task("record").enqueue("undone")
+        raise KeyError
     with pytest.raises(TaskResultDoesNotExist):
         undone.refresh()
-
-
-def test_the_workers_send_what_an_outage_has_left_behind(shop, monkeypatch):
-    sends = []
-
-    def refuse(*_):
-        sends.append(1)
-        raise NoRoute(TOPIC, "all brokers are down")
-
-    with monkeypatch.context() as outage:
-        outage.setattr(f"{PACKAGE}.tasks.DledgerBackend.send", refuse)
-        for number in range(3):
-            shop.task("record").enqueue(number)
-    assert 1 == len(sends)  # The view has waited only once.
-    shop.sweep(5)
-    assert [0, 1, 2] == sorted(shop.run_all())
-
-
-def test_a_broker_group_that_is_down_does_not_hold_back_unsent_tasks(shop, monkeypatch):
-    def fail(*_):
-        raise Unreachable("broker-b", "it is down")
-
-    shop.task("record").enqueue("sent")
-    monkeypatch.setattr(f"{PACKAGE}.table.backend._paused_until", float("inf"))
-    shop.task("record").enqueue("unsent")
-    monkeypatch.setattr(shop.runner, "count_blocking", fail)
-    shop.sweep(100)
-    assert ["sent", "unsent"] == sorted(shop.run_all())
 
 
 def test_the_outcome_is_saved_if_the_task_leaves_autocommit_off(shop):
@@ -164,9 +125,8 @@ def test_the_admin_finds_a_whole_number_in_the_arguments_or_the_errors(shop, mon
     view = import_module(f"{PACKAGE}.table.admin").TaskAdmin(shop.models.TaskRecord, site)
 
     def find(text):
-        return [
-            row.as_message().args for row in view.get_search_results(None, shop.rows(), text)[0]
-        ]
+        rows = view.get_search_results(None, shop.rows(), text)[0]
+        return [json.loads(row.arguments)[0] for row in rows]
 
     assert [[47]] == find("record(47)") == find("HTTP 503")
     assert [[4711]] == find("4711")
@@ -213,211 +173,16 @@ def test_what_could_never_be_sent_is_refused(shop):
     assert not shop.rows().exists()
 
 
-def test_a_finished_task_does_not_run_again(shop):
-    shop.task("record").enqueue("once")
-    shop.task("fail").enqueue(9)
-    shop.run_all(concurrency=1)
-    shop.copy_messages()
-    shop.sweep(86_400)
-    assert {"once", 1} == set(shop.run_all())
-    assert 2 == len(shop.jobs.calls)
-
-
-def test_a_running_task_is_neither_repeated_nor_cancelled(shop):
-    result = shop.task("wait").enqueue()
-    with shop.worker() as worker:
-        block_until(lambda: shop.jobs.calls)
-        shop.copy_messages()
-        block_until(lambda: worker.statistics().handlers[TOPIC].succeeded)
-        shop.ahead_s += 86_400
-        shop.own_sweep()
-        shop.sweep()
-        assert ("RUNNING", False) == (status(result), default_task_backend.cancel(result.id))
-        shop.jobs.may_finish.set()
-        worker.wait_idle()
-    assert (["started"], "SUCCESSFUL") == (shop.jobs.calls, status(result))
-
-
-def test_a_redelivery_waits_for_a_worker_that_is_alive(shop, monkeypatch):
-    monkeypatch.setattr(shop.runner, "is_redelivered", lambda _message: True)
-    monkeypatch.setattr(shop.runner, "PAUSE_S", 0.01)
-    monkeypatch.setattr(shop.runner.time, "sleep", lambda _s: shop.jobs.may_finish.set())
-    shop.task("wait").enqueue()
-    with shop.worker() as worker:
-        block_until(lambda: shop.jobs.calls)
-        shop.copy_messages()
-        worker.wait_idle()
-    assert ["started"] == shop.jobs.calls
-
-
-def test_a_task_past_its_time_limit_fails_only_when_its_process_ends(shop):
-    task = shop.task("wait", unique_key="weekly")
-    result = task.enqueue()
-    with shop.worker(timeout_s=60):
-        block_until(lambda: shop.jobs.calls)
-        shop.ahead_s += 7200
-        shop.own_sweep()
-        assert "RUNNING" == status(result)
-        shop.app._hooks[-1].function.__self__._fail_overdue()
-        assert ("FAILED", 1) == (status(result), len(result.errors))
-        assert result.id != task.enqueue().id
-        shop.jobs.may_finish.set()
-
-
-def test_a_sweep_needs_no_connection_of_a_pool(shop, monkeypatch, caplog):
-    runner = shop.runner.TableRunner(Worker(), default_task_backend, "default", 1)
-    stops = iter([False, True])
-    with monkeypatch.context() as patch, ThreadPoolExecutor(1) as thread:
-        patch.setitem(connections.settings[shop.alias]["OPTIONS"], "pool", {"min_size": -1})
-        thread.submit(runner._sweep_until, SimpleNamespace(wait=lambda _: next(stops))).result()
-    assert "cannot sweep" not in caplog.text
-
-
-def test_the_brokers_tools_refuse_to_cancel_a_task_that_would_come_back(shop):
-    shop.run_all()
-    shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=1)).enqueue(1)
-    with use_backend("tasks.DledgerBackend"):
-        shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=2)).enqueue(2)
-    admin = Admin(shop.rocketmq.address)
-    with_row, without_row = anyio.run(list_jobs, admin, TOPIC, "scheduled").jobs
-    for group in (TOPIC, ""):
-        with pytest.raises(Refused, match="cancel it in Django's admin"):
-            anyio.run(job_actions.cancel, admin, group, with_row.id)
-    anyio.run(job_actions.cancel, admin, TOPIC, without_row.id)
-
-
-def test_a_cancelled_task_runs_only_if_it_is_retried(shop):
-    result = shop.task("record").enqueue("late")
-    with suppress(KeyError), transaction.atomic(shop.alias):
-        assert default_task_backend.cancel(result.id)
-        raise KeyError
-    assert [True, False] == [default_task_backend.cancel(result.id) for _ in range(2)]
-    assert ([], "FAILED") == (shop.run_all(), status(result))
-    assert shop.models.TaskCancelled is result.errors[0].exception_class
-    assert [True, False] == [default_task_backend.retry(result.id) for _ in range(2)]
-    assert ["late"] == shop.run_all()
-
-
-def test_a_dead_letter_that_is_resent_runs_its_task_once_more(shop):
-    result = shop.task("fail").enqueue(1)
-    shop.run_all()
-    shop.rocketmq.assert_dead_letter(TOPIC)
-    assert "FAILED" == status(result)
-    command = f"admin resendDeadLetters -n {shop.rocketmq.address} -g {TOPIC} --all"
-    subprocess.run([sys.executable, "-m", "dledger_py.cli", *command.split()], check=True)
-    assert ([1, 2], "SUCCESSFUL") == (shop.run_all(), status(result))
-
-
-def test_a_task_is_unique_until_it_has_finished(shop):
-    task, everyone = shop.task("record").using(unique_key="order-17"), threading.Barrier(4)
-
-    def enqueue(_):
-        everyone.wait()
-        with transaction.atomic(shop.alias):
-            result = task.enqueue("first")
-        connections.close_all()
-        return result.id
-
-    with ThreadPoolExecutor(4) as threads:
-        assert 1 == len(set(threads.map(enqueue, range(4))))
-    shop.sweep(7200)
-    assert ["first"] == task.enqueue("second").args
-    shop.task("charge").using(unique_key="order-17").enqueue()
-    assert ["charged", "first"] == sorted(shop.run_all())
-    task.enqueue("third")
-    assert "third" == shop.run_all()[-1]
-
-
-def test_an_idempotency_key_outlasts_the_task(shop):
-    task = shop.task("record").using(idempotency_key="order-17")
-    task.enqueue("first")
-    shop.run_all()
-    assert "SUCCESSFUL" == task.enqueue("second").status
-    assert ["first"] == shop.run_all()
-
-
-def test_a_backlog_is_not_sent_again(shop):
-    shop.run_all()
-    shop.task("record").enqueue(1)
-    shop.task("record", run_after=datetime.now(UTC) + timedelta(days=2)).enqueue(2)
-    tokens = set(shop.rows().values_list("token"))
-    shop.sweep(3600)
-    assert tokens == set(shop.rows().values_list("token"))
-
-
-@pytest.mark.parametrize("loss", ["purge", "topic"])
-def test_a_task_whose_message_is_lost_gets_another(shop, loss):
-    shop.run_all()
-    shop.task("record").enqueue("lost")
-    if loss == "purge":
-        shop.purge()
-    else:
-        anyio.run(partial(Admin(shop.rocketmq.address).delete_topic, TOPIC, force=True))
-    shop.sweep(100)
-    assert ["lost"] == shop.run_all()
-
-
-def test_a_retry_is_sent_again_only_after_its_delay(shop):
-    shop.task("fail").enqueue(1)
-    shop.run_all(attempts=2, backoff=600)
-    shop.purge()
-    shop.sweep(500)
-    assert [1] == shop.run_all()
-    shop.sweep(200)
-    assert [1, 2] == shop.run_all()
-
-
-def test_only_the_newest_message_of_a_task_starts_it(shop):
-    shop.task("fail").enqueue(9)
-    shop.rows().update(is_sent=False, check_at=0)  # The web process has died after its send.
-    shop.sweep()
-    assert [1] == shop.run_all(concurrency=1, attempts=2, backoff=600)
-
-
-def test_a_restored_database_finishes_its_rows_and_ignores_later_tasks(shop):
-    results = [shop.task("record").enqueue(name) for name in ("ready", "running")]
-    shop.rows().filter(id=results[1].id).update(status="RUNNING", worker_ids=["a"])
-    backup = list(shop.rows())
-    shop.rows().update(status="READY")
-    shop.run_all().clear()
-    shop.task("record").enqueue("after the backup")
-    shop.rows().delete()
-    shop.rows().bulk_create(backup)
-    assert [] == shop.run_all()
-    shop.sweep(1000)
-    assert ["ready", "running"] == sorted(shop.run_all())
-
-
-def test_a_task_that_keeps_killing_its_workers_fails(shop):
-    shop.run_all()
-    result = shop.task("record").enqueue(1)
-    shop.rows().update(status="RUNNING", worker_ids=6 * ["a"])
-    shop.purge()  # The broker has made the message a dead letter.
-    shop.sweep(1000)
-    assert ("FAILED", shop.models.TaskLost) == (status(result), result.errors[0].exception_class)
-
-
 def test_a_task_that_no_worker_knows_fails_after_an_hour(shop, monkeypatch):
     result = shop.task("record").enqueue(1)
     monkeypatch.delattr(shop.jobs, "record")
     shop.run_all()
     assert "READY" == shop.rows().get().status
-    shop.sweep(3700)
+    monkeypatch.setattr(runners, "UNKNOWN_S_MAX", 0)
+    shop.rocketmq.clock.advance(minutes=1, patience_s=0)
     shop.run_all()
     monkeypatch.setattr(shop.jobs, "record", result.task, raising=False)
     assert "FAILED" == status(result)
-
-
-def test_only_rows_that_finished_long_ago_are_pruned(shop):
-    old, recent = (shop.task("record").enqueue(number) for number in range(2))
-    shop.run_all()
-    waiting = shop.task("record").enqueue(2)
-    long_ago = datetime.now(UTC) - timedelta(days=2)
-    shop.rows().update(enqueued_at=long_ago)
-    shop.rows().filter(id=old.id).update(finished_at=long_ago)
-    with use_backend(KEEP_FINISHED=timedelta(days=1)):
-        shop.sweep()
-    assert {recent.id, waiting.id} == {row.id for row in shop.rows()}
 
 
 def test_a_project_can_switch_to_the_table_while_it_runs(shop):
@@ -431,26 +196,159 @@ def test_a_project_can_switch_to_the_table_while_it_runs(shop):
     assert 3 == len(set(shop.run_all())) == len(shop.jobs.calls)
 
 
-@pytest.mark.parametrize("shop", ["postgres"], indirect=True)
-def test_a_database_outage_costs_no_attempt_and_repeats_nothing(shop, postgres, caplog):
-    first = shop.task("wait").enqueue()
-    with shop.worker() as worker:
-        block_until(lambda: shop.jobs.calls)
-        second = shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=1)).enqueue(2)
-        body = shop.rows().get(id=second.id).as_message().encode()
-        postgres.stop()
-        shop.jobs.may_finish.set()
-        get_client().send(TOPIC, body)
-        block_until(lambda: caplog.text.count("cannot use the table") == 2)
-        postgres.start()
-        worker.wait_idle()
+def test_the_brokers_tools_can_cancel_a_task_without_a_row(shop):
+    shop.run_all()
+    with use_backend("tasks.DledgerBackend"):
+        shop.task("record", run_after=datetime.now(UTC) + timedelta(hours=2)).enqueue(2)
+    admin = Admin(shop.rocketmq.address)
+    [job] = anyio.run(list_jobs, admin, TOPIC, "scheduled").jobs
+    anyio.run(job_actions.cancel, admin, TOPIC, job.id)
+
+
+def test_a_cancelled_task_has_failed_with_an_error_that_says_so(shop):
+    result = shop.task("record").enqueue("late")
+    assert [True, False] == [default_task_backend.cancel(result.id) for _ in range(2)]
+    assert "FAILED" == status(result)
+    assert shop.models.TaskCancelled is result.errors[0].exception_class
+
+
+def test_a_repeated_key_returns_the_result_of_the_earlier_call_of_that_task(shop):
+    unique = shop.task("record").using(unique_key="order-17")
+    once = shop.task("record").using(idempotency_key="order-17")
+    unique.enqueue("first"), once.enqueue("once")
+    assert ["first"] == unique.enqueue("second").args
+    shop.task("charge").using(unique_key="order-17").enqueue()
+    assert ["charged", "first", "once"] == sorted(shop.run_all())
+    assert "SUCCESSFUL" == once.enqueue("twice").status
+
+
+def test_the_setting_says_how_long_finished_rows_are_kept(shop):
+    shop.task("record").enqueue(1)
+    shop.run_all()
+    shop.rows().update(finished_at=F("finished_at") - timedelta(days=2))
+    shop.sweep()
+    assert shop.rows().exists()
+    with use_backend(KEEP_FINISHED=timedelta(days=1)):
+        shop.sweep()
+    assert not shop.rows().exists()
+
+
+@pytest.mark.parametrize("backend", ["table.backend.TableBackend", "tasks.DledgerBackend"])
+def test_a_postponed_task_keeps_its_only_attempt(shop, backend):
+    with use_backend(backend):
+        shop.task("postpone").enqueue()
+        with shop.worker():
+            shop.rocketmq.clock.advance(seconds=61)
+    assert (2 * ["postponed"], []) == (shop.jobs.calls, shop.rocketmq.dead_letters())
+    for row in shop.rows():
+        assert ("SUCCESSFUL", 1, "[]") == (row.status, len(row.worker_ids), row.errors)
+
+
+def test_a_tenant_with_a_backlog_does_not_delay_another(shop):
+    with transaction.atomic(shop.alias):
+        for tenant in [*30 * ["busy"], "quiet"]:
+            result = shop.task("record").using(fair_key=tenant).enqueue(tenant)
+    assert shop.run_all(concurrency=1).index("quiet") < 10
+    assert "quiet" == default_task_backend.get_result(result.id).task.fair_key
+
+
+@pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Chicago"])
+def test_a_project_without_time_zones_has_local_times(shop, zone):
     connections.close_all()
-    assert (["started", 2], ["SUCCESSFUL"] * 2) == (
-        shop.jobs.calls,
-        [*map(status, (first, second))],
-    )
+    with override_settings(USE_TZ=False, TIME_ZONE=zone):
+        now, run_after = timezone.now(), timezone.now() + timedelta(hours=1)
+        first = shop.task("record").enqueue("now")
+        later = shop.task("record", run_after=run_after).enqueue("later")
+        with shop.worker():
+            shop.rocketmq.clock.advance(minutes=59)
+            assert ["now"] == shop.jobs.calls
+            shop.rocketmq.clock.advance(minutes=2)
+        shop.sweep()
+        assert ["SUCCESSFUL"] * 2 == [status(first), status(later)]
+        assert now <= first.enqueued_at <= first.started_at <= first.finished_at <= timezone.now()
+        assert run_after == default_task_backend.get_result(later.id).task.run_after
+
+
+@on_one_database
+def test_each_tenant_s_database_has_its_tasks_run_and_sent(shop, monkeypatch, caplog):
+    shop.aliases |= {"default"}
+    call_command("migrate", database="default", verbosity=0)
+    shop.aliases |= {"persistent"}  # This one does not have the table.
+    results = []
+    for shop.alias in ("default", "postgres"):
+        shop.rows().delete()
+        with transaction.atomic(shop.alias):
+            results.append((shop.alias, shop.task("record").enqueue(f"sent {shop.alias}")))
+        with monkeypatch.context() as death:
+            death.setattr(Sender, "send", lambda *_: None)
+            results.append((shop.alias, shop.task("record").enqueue(f"unsent {shop.alias}")))
+    shop.alias = "persistent"  # A worker has no current tenant.
+    with shop.worker() as worker:
+        block_until(lambda: len(shop.jobs.calls) == 4)
+        worker.wait_idle()
+    for shop.alias, result in results:
+        assert "SUCCESSFUL" == status(result)
+    assert (4, False) == (len(set(shop.jobs.calls)), "cannot" in caplog.text)
+
+
+@on_one_database
+def test_the_table_needs_no_connection_of_a_pool(shop, monkeypatch, caplog):
+    result = shop.task("record").enqueue(1)
+    flush_tables()
+    forget_tables()
+    with monkeypatch.context() as patch:
+        patch.setitem(connections.settings[shop.alias]["OPTIONS"], "pool", {"min_size": -1})
+        shop.sweep()
+        assert [1] == shop.run_all()
+    assert ("SUCCESSFUL", False) == (status(result), "cannot" in caplog.text)
+
+
+@on_one_database
+@pytest.mark.parametrize("backend", ["table.backend.TableBackend", "tasks.DledgerBackend"])
+@pytest.mark.parametrize("task", ["select", "select_async"])
+def test_a_restart_fails_no_task_that_uses_psycopg_s_pool(shop, postgres, monkeypatch, backend, task):
+    connections.close_all()
+    monkeypatch.setitem(connections.settings["postgres"]["OPTIONS"], "pool", {"min_size": 4})
+    try:
+        with use_backend(backend), shop.worker() as worker:
+            connections["postgres"].pool.open(wait=True)
+            later = timezone.now() + timedelta(hours=1)
+            for _ in range(4):
+                shop.task(task, run_after=later).enqueue("postgres")
+            worker.wait_idle()
+            connections.close_all()
+            postgres.stop()
+            postgres.start()
+            shop.rocketmq.clock.advance(minutes=61)
+    finally:
+        connections.close_all()
+        connections["postgres"].close_pool()
+    assert ([1] * 4, []) == (shop.jobs.calls, shop.rocketmq.dead_letters())
 
 
 def test_a_wrong_time_to_keep_rows_is_reported(project):
     with use_backend(KEEP_FINISHED=7):
         assert ["dledger.E004"] == [error.id for error in checks.run_checks()]
+
+
+@pytest.mark.parametrize(
+    ("vendor", "settings", "problem"),
+    [
+        ("sqlite", {"OPTIONS": {}}, "transaction_mode"),
+        ("sqlite", {"OPTIONS": {"transaction_mode": "exclusive"}}, None),
+        ("postgresql", {"AUTOCOMMIT": False}, "AUTOCOMMIT"),
+        ("mysql", {"OPTIONS": {}}, None),
+        ("mysql", {"OPTIONS": {"isolation_level": "repeatable read"}}, "read committed"),
+        ("mysql", {"OPTIONS": {"isolation_level": None}}, "read committed"),
+        ("oracle", {}, "not oracle"),
+    ],
+)
+def test_a_database_in_which_the_table_cannot_work_is_reported(
+    project, monkeypatch, vendor, settings, problem
+):
+    connection = connections["default"]
+    monkeypatch.setattr(connection, "vendor", vendor)
+    monkeypatch.setattr(connection, "settings_dict", connection.settings_dict | settings)
+    with use_backend():
+        errors = [(error.id, problem in error.msg) for error in checks.run_checks()]
+    assert [("dledger.E005", True)] * bool(problem) == errors

@@ -1,5 +1,6 @@
 """Sets Django up in the test process, with its databases and the test's broker."""
 
+import secrets
 import shutil
 
 import django
@@ -30,12 +31,12 @@ def running_postgres(postgres):
 @pytest.fixture(scope="session")
 def django_set_up(tmp_path_factory, postgres):
     folder, engine = tmp_path_factory.mktemp("django"), "django.db.backends.sqlite3"
-    has_tasks = django.VERSION >= (6,)
+    has_tasks, options = django.VERSION >= (6,), {"transaction_mode": "IMMEDIATE"}
     settings.configure(
         LOGGING_CONFIG=None,
         INSTALLED_APPS=["dledger_py.integrations.django.table"] if has_tasks else [],
         DATABASES={
-            "default": {"ENGINE": engine, "NAME": folder / "default"},
+            "default": {"ENGINE": engine, "NAME": folder / "default", "OPTIONS": options},
             "persistent": {"ENGINE": engine, "NAME": folder / "persistent", "CONN_MAX_AGE": None},
             **({"postgres": postgres.settings} if has_tasks else {}),
         },
@@ -48,6 +49,14 @@ def project(django_set_up, rocketmq):
     with override_settings(DLEDGER={"NAME_SERVERS": rocketmq.address}):
         yield
     connections.close_all()
+
+
+@pytest.fixture
+def postgres_settings(running_postgres):
+    """The source of a `DATABASES` setting for a new database."""
+    running_postgres.execute(f"CREATE DATABASE {(name := f'shop_{secrets.token_hex(4)}')}")
+    databases = {"default": running_postgres.settings | {"NAME": name}}
+    return f"DATABASES = {databases!r}"
 
 
 @pytest.fixture

@@ -24,9 +24,9 @@ class Example(ExitStack):
         with (self.folder / file).open("a") as opened:
             opened.write(f"{text}\n")
 
-    def manage(self, *arguments):
+    def manage(self, *arguments, **variables):
         command = [sys.executable, "manage.py", *arguments]
-        environment = os.environ | self.variables
+        environment = os.environ | self.variables | variables
         subprocess.run(command, cwd=self.folder, env=environment, check=True, timeout=TIMEOUT_S)
 
     def worker(self, *arguments, **variables):

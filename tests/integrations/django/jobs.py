@@ -1,18 +1,15 @@
 """Tasks for the tests. They are defined for Django's default backend, and sent with `using`."""
 
-import threading
 from decimal import Decimal
 
 from asgiref.sync import sync_to_async
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.tasks import task
 from django.utils.functional import SimpleLazyObject
 
-from dledger_py.worker import Reject
-from tests.polling import PATIENCE_S
+from dledger_py.worker import Postpone, Reject
 
 calls = []
-may_finish = threading.Event()
 
 
 @task
@@ -43,9 +40,22 @@ def echo(text, fails):
 
 
 @task
-def wait():
-    calls.append("started")
-    assert may_finish.wait(PATIENCE_S)
+def postpone():
+    calls.append("postponed")
+    if len(calls) == 1:
+        raise Postpone("the rate limit is reached", after=60)
+
+
+@task
+def select(alias):
+    with connections[alias].cursor() as cursor:
+        cursor.execute("SELECT 1")
+        calls.extend(cursor.fetchone())
+
+
+@task
+async def select_async(alias):
+    await sync_to_async(select.func)(alias)
 
 
 @task
