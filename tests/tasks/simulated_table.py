@@ -138,6 +138,9 @@ class Transaction:
         self.written.update({row.id: None for row in rows})
         return len(rows)
 
+    def end_stuck_transactions(self):
+        pass
+
     @contextmanager
     def transaction(self):
         yield self.database.clock.now_s

@@ -7,7 +7,7 @@ from typing import Any
 from attrs import frozen
 from sqlalchemy import Connection, Engine, Table
 
-from dledger_py.integrations.sqlalchemy.statements import INSERTS, SqlAlchemyStatements
+from dledger_py.integrations.sqlalchemy.statements import INSERTS, SqlAlchemyConnection
 from dledger_py.tasks.table import statements
 
 
@@ -53,7 +53,7 @@ class SqlAlchemyDatabase:
                 with engine.connect() as connection:
                     connection.execution_options(isolation_level="AUTOCOMMIT")
                     try:
-                        use(SqlAlchemyStatements(connection, self.table))
+                        use(SqlAlchemyConnection(connection, self.table))
                     finally:
                         connection.invalidate()  # This closes it without a further statement.
             finally:

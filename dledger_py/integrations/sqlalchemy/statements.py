@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
@@ -11,7 +11,7 @@ from sqlalchemy import Connection, Executable, Table, bindparam, false, or_, sel
 from sqlalchemy.dialects import postgresql, sqlite
 
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
-from dledger_py.tasks.table.statements import POSTGRESQL_TIME_AND_LIMITS
+from dledger_py.tasks.table.statements import POSTGRESQL_END_STUCK, POSTGRESQL_TIME_AND_LIMITS
 
 INSERTS: Final[dict[str, Callable[[Table], postgresql.Insert | sqlite.Insert]]] = {
     "postgresql": postgresql.insert,
@@ -94,18 +94,6 @@ class SqlAlchemyStatements:
             self._connection.execute(self._table.delete().where(columns.id.in_(ids)))
         return len(ids)
 
-    @contextmanager
-    def transaction(self) -> Iterator[float]:
-        """The connection is in autocommit mode. After a failure, closing it is the rollback."""
-        execute = self._connection.exec_driver_sql
-        if self._is_sqlite:
-            execute("BEGIN IMMEDIATE")
-            yield time.time()
-        else:
-            execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            yield float(execute(POSTGRESQL_TIME_AND_LIMITS).one()[0])
-        execute("COMMIT")
-
     def _rows(self, query: Executable, parameters: Mapping[str, Any]) -> list[Row]:
         rows = []
         for mapping in self._connection.execute(query, parameters).mappings():
@@ -115,6 +103,42 @@ class SqlAlchemyStatements:
                     values[name] = values[name] and values[name].replace(tzinfo=UTC)
             rows.append(Row(**values))
         return rows
+
+
+class SqlAlchemyConnection(SqlAlchemyStatements):
+    """The statements on one of the table's own connections, which is in autocommit mode."""
+
+    _is_in_transaction = False
+
+    def read(self, ids: Collection[str]) -> list[Row]:
+        with self._limited():
+            return super().read(ids)
+
+    def overdue(
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+    ) -> list[str]:
+        with self._limited():
+            return super().overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit)
+
+    @contextmanager
+    def transaction(self) -> Iterator[float]:
+        """After a failure, closing the connection is the rollback."""
+        execute, self._is_in_transaction = self._connection.exec_driver_sql, True
+        if self._is_sqlite:
+            execute("BEGIN IMMEDIATE")
+            yield time.time()
+        else:
+            execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            yield float(execute(POSTGRESQL_TIME_AND_LIMITS).one()[0])
+        execute("COMMIT")
+        self._is_in_transaction = False
+
+    def end_stuck_transactions(self) -> None:
+        if not self._is_sqlite:
+            self._connection.exec_driver_sql(POSTGRESQL_END_STUCK).all()
+
+    def _limited(self) -> AbstractContextManager[object]:
+        return nullcontext() if self._is_sqlite or self._is_in_transaction else self.transaction()
 
 
 def _values(row: Row, names: Sequence[str]) -> dict[str, Any]:

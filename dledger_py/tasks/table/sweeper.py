@@ -102,6 +102,7 @@ class Sweeper:
                 if self._overdue([topic], is_sent=True, by_s=now_s, limit=1):
                     by_s = now_s - self._longest_wait_s(topic)
                     counts.append(self._repair([topic], is_sent=True, by_s=by_s))
+            self.table.connection.run(lambda table: table.end_stuck_transactions())
         return max(counts) >= SWEEP_ROWS_MAX
 
     def _overdue(

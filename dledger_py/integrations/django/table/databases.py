@@ -6,7 +6,7 @@ from attrs import frozen
 from django.db import connections, router
 
 from dledger_py.integrations.django.table.models import TaskRecord
-from dledger_py.integrations.django.table.statements import ON_CONFLICT, DjangoStatements
+from dledger_py.integrations.django.table.statements import ON_CONFLICT, DjangoConnection
 from dledger_py.tasks.table.statements import Connection
 
 
@@ -24,7 +24,7 @@ class DjangoDatabase:
             options.pop("isolation_level", None)
         connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
         try:
-            use(DjangoStatements(self.name))
+            use(DjangoConnection(self.name))
         finally:
             connection.close()
 

@@ -11,7 +11,7 @@ from dledger_py.integrations.django.table.databases import (
     current_alias,
     possible_aliases,
 )
-from dledger_py.integrations.django.table.statements import DjangoStatements
+from dledger_py.integrations.django.table.statements import DjangoConnection
 from dledger_py.integrations.django.task_handlers import BackendRunner
 from dledger_py.integrations.django.tasks import task_topics
 from dledger_py.tasks.table.statements import Connection
@@ -57,7 +57,7 @@ class _DatabaseSweeper(Sweeper):
         return self.has_table and (super().sweep(is_full=is_full) or is_behind)
 
     def _prepare(self, connection: Connection) -> bool:
-        statements = cast(DjangoStatements, connection)
+        statements = cast(DjangoConnection, connection)
         self.has_table = self.has_table or statements.has_table()
         if not self.has_table:
             return False

@@ -3,7 +3,7 @@
 import json
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime
 from functools import cache
 from typing import Any, Final
@@ -15,7 +15,7 @@ from django.db.models import Q, QuerySet
 from dledger_py.integrations.django.table.models import TaskRecord
 from dledger_py.integrations.django.times import as_aware, as_project_time
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
-from dledger_py.tasks.table.statements import POSTGRESQL_TIME_AND_LIMITS
+from dledger_py.tasks.table.statements import POSTGRESQL_END_STUCK, POSTGRESQL_TIME_AND_LIMITS
 
 COLUMNS: Final = tuple(field.name for field in fields(Row))
 COLUMNS_WITHOUT_ARGUMENTS: Final = tuple(name for name in COLUMNS if name != "arguments")
@@ -90,17 +90,6 @@ class DjangoStatements:
         """Check whether the table has been created in this database."""
         return TaskRecord._meta.db_table in self._connection.introspection.table_names()
 
-    @contextmanager
-    def transaction(self) -> Iterator[float]:
-        with transaction.atomic(self._alias):
-            if (query := TIME_QUERIES.get(self._connection.vendor)) is None:
-                yield time.time()
-                return
-            with self._connection.cursor() as cursor:
-                cursor.execute(query)
-                now_s = float(cursor.fetchone()[0])
-            yield now_s
-
     def _records(self) -> QuerySet:
         return TaskRecord.objects.using(self._alias)
 
@@ -127,6 +116,41 @@ class DjangoStatements:
                 value = self._connection.ops.adapt_datetimefield_value(as_project_time(value))
             values.append(json.dumps(value) if name == "worker_ids" else value)
         return values
+
+
+class DjangoConnection(DjangoStatements):
+    """The statements on one of the table's own connections."""
+
+    def read(self, ids: Collection[str]) -> list[Row]:
+        with self._limited():
+            return super().read(ids)
+
+    def overdue(
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+    ) -> list[str]:
+        with self._limited():
+            return super().overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit)
+
+    @contextmanager
+    def transaction(self) -> Iterator[float]:
+        with transaction.atomic(self._alias):
+            if (query := TIME_QUERIES.get(self._connection.vendor)) is None:
+                yield time.time()
+                return
+            with self._connection.cursor() as cursor:
+                cursor.execute(query)
+                now_s = float(cursor.fetchone()[0])
+            yield now_s
+
+    def end_stuck_transactions(self) -> None:
+        if self._connection.vendor == "postgresql":
+            with self._connection.cursor() as cursor:
+                cursor.execute(POSTGRESQL_END_STUCK)
+
+    def _limited(self) -> AbstractContextManager[object]:
+        has_limits = self._connection.vendor == "postgresql"
+        is_needed = has_limits and not self._connection.in_atomic_block
+        return self.transaction() if is_needed else nullcontext()
 
 
 _SAVE_SQL: Final = (
