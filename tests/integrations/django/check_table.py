@@ -306,7 +306,9 @@ def test_the_table_needs_no_connection_of_a_pool(shop, monkeypatch, caplog):
 @on_one_database
 @pytest.mark.parametrize("backend", ["table.backend.TableBackend", "tasks.DledgerBackend"])
 @pytest.mark.parametrize("task", ["select", "select_async"])
-def test_a_restart_fails_no_task_that_uses_psycopg_s_pool(shop, postgres, monkeypatch, backend, task):
+def test_a_restart_fails_no_task_that_uses_psycopg_s_pool(
+    shop, postgres, monkeypatch, backend, task
+):
     connections.close_all()
     monkeypatch.setitem(connections.settings["postgres"]["OPTIONS"], "pool", {"min_size": 4})
     try:

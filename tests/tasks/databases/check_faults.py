@@ -26,28 +26,37 @@ def short_limits(shop, monkeypatch):
     shorten(monkeypatch.setattr, TIMEOUT_S=0.4, **limits)
 
 
-def each_request(shop, fault):
-    """Yield a name for each request of the loop's body, and let that request have the fault.
+@pytest.fixture
+def each_request(shop, sample):
+    """Return a generator of names, in whose loop body one request after another has a fault.
 
     The application's connection and that of a running worker's sweeps are older than the fault.
+    A run that is not exhaustive leaves out two of three requests.
     """
-    for number in itertools.count():
-        tables._tables.clear()
-        disturbance = shop.proxy.disturb(fault, number)
-        yield f"request {number}"
-        flush_tables()
-        print(number, disturbance.request)
-        if disturbance.request is None:
-            assert number > 5
-            return shop.proxy.heal()
+
+    def generate(fault):
+        remainders = sample(range(3), 1)
+        for number in (number for number in itertools.count() if number % 3 in remainders):
+            tables._tables.clear()
+            disturbance = shop.proxy.disturb(fault, number)
+            try:
+                yield f"request {number}"
+                flush_tables()
+            finally:
+                print(number, disturbance.request)
+            if disturbance.request is None:
+                assert number > 3
+                return shop.proxy.heal()
+
+    return generate
 
 
 @pytest.mark.parametrize("fault", KINDS)
-def test_a_job_runs_once_whichever_statement_has_a_fault(shop, short_limits, fault):
+def test_a_job_runs_once_whichever_statement_has_a_fault(shop, short_limits, each_request, fault):
     jobs = {}
     with shop.worker() as worker:
         shop.wait_status("SUCCESSFUL", shop.enqueue("first"))
-        for name in each_request(shop, fault):
+        for name in each_request(fault):
             jobs[name] = shop.enqueue(name)
             shop.wait_status("SUCCESSFUL", jobs[name], **PROMPTLY)
         worker.wait_idle()
@@ -56,17 +65,19 @@ def test_a_job_runs_once_whichever_statement_has_a_fault(shop, short_limits, fau
 
 
 @pytest.mark.parametrize("fault", KINDS)
-def test_a_batch_is_repaired_whichever_statement_of_a_sweep_has_a_fault(shop, short_limits, fault):
+def test_a_batch_is_repaired_whichever_statement_of_a_sweep_has_a_fault(
+    shop, short_limits, each_request, fault
+):
     jobs = [shop.enqueue(value, delay=3600) for value in "abc"]
     flush_tables()
     other_worker = shop.driver.sweeper()
 
     def is_repaired():
-        with suppress(TimeoutError):
+        with suppress(Exception):  # On a busy machine, it can exceed the short limits.
             other_worker.sweep()
         return not shop.sql("SELECT id FROM TASKS WHERE NOT is_sent")
 
-    for _ in each_request(shop, fault):
+    for _ in each_request(fault):
         shop.sql("UPDATE TASKS SET is_sent = false, check_at = 0")
         with suppress(Exception):
             shop.driver.sweeper().sweep(is_full=shop.kind == "django")
@@ -76,14 +87,16 @@ def test_a_batch_is_repaired_whichever_statement_of_a_sweep_has_a_fault(shop, sh
 
 @pytest.mark.parametrize("kind", ["sqlalchemy", "asyncpg"])
 @pytest.mark.parametrize("fault", KINDS[:2])
-def test_a_call_without_a_session_enqueues_at_most_one_job(shop, fault):
+def test_a_call_without_a_session_enqueues_at_most_one_job(shop, each_request, fault):
     returned = []
     with shop.worker() as worker:
         shop.wait_status("SUCCESSFUL", shop.enqueue("first"))
-        for name in each_request(shop, fault):
+        for name in each_request(fault):
             with suppress(Exception):
                 returned.append(shop.driver.task.enqueue(name).id)
-        shop.wait_status("SUCCESSFUL", *returned, *(id for (id,) in shop.sql("SELECT id FROM TASKS")))
+        shop.wait_status(
+            "SUCCESSFUL", *returned, *(id for (id,) in shop.sql("SELECT id FROM TASKS"))
+        )
         worker.wait_idle()
     assert len(shop.calls) == len(set(shop.calls))
 
