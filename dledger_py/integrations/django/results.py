@@ -1,11 +1,12 @@
 """Presents a job's message and its row as Django's `Task` and `TaskResult`."""
 
 import json
+from dataclasses import replace
 
 from django.tasks import Task, TaskResult, TaskResultStatus
 from django.tasks.base import TaskError
 
-from dledger_py.integrations.django.task_types import DledgerTaskResult
+from dledger_py.integrations.django.task_types import DledgerTask, DledgerTaskResult
 from dledger_py.integrations.django.times import as_project_time
 from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.table.rows import Row, Status
@@ -14,6 +15,8 @@ from dledger_py.tasks.table.rows import Row, Status
 def as_enqueued(task: Task, message: TaskMessage, *, backend: str, queue: str) -> Task:
     """Return *task* with the options with which it was enqueued. **Raises** InvalidTask."""
     run_after = as_project_time(message.run_after)
+    if message.fair_key is not None and isinstance(task, DledgerTask):
+        task = replace(task, fair_key=message.fair_key)
     return task.using(
         priority=message.priority, queue_name=queue, run_after=run_after, backend=backend
     )

@@ -63,6 +63,8 @@ class Sweeper:
     topic_names: Collection[str]
     backend: str
     keep_finished: timedelta
+    has_table: bool = True
+    """A subclass sets this if it has to look for the table first."""
     _stopped: threading.Event = field(factory=threading.Event, init=False)
 
     def start(self) -> None:
@@ -74,10 +76,7 @@ class Sweeper:
         self._stopped.set()
 
     def _run(self) -> None:
-        # The writer can tell an outage from a dead worker only if it uses the database regularly.
-        heartbeat = self.table.writer.repeat(
-            "", lambda row, _: (row, None), every_s=SWEEP_INTERVAL_S
-        )
+        heartbeat = self._start_heartbeat()
         is_behind, level, full_at_s = False, logging.WARNING, -math.inf
         while not self._stopped.wait(0 if is_behind else SWEEP_INTERVAL_S):
             is_full = is_behind or time.monotonic() >= full_at_s
@@ -88,9 +87,17 @@ class Sweeper:
                     level, "cannot sweep the table of tasks, and will keep trying: %s", error
                 )
                 is_behind, level = False, logging.DEBUG
-            if is_full:
+            if is_full and self.has_table:
                 full_at_s = time.monotonic() + FULL_SWEEP_INTERVAL_S
-        heartbeat.cancel()
+            heartbeat = heartbeat or self._start_heartbeat()
+        if heartbeat is not None:
+            heartbeat.cancel()
+
+    def _start_heartbeat(self) -> Future[None] | None:
+        """The writer tells an outage from a dead worker only if it uses the database regularly."""
+        if not self.has_table:
+            return None
+        return self.table.writer.repeat("", lambda row, _: (row, None), every_s=SWEEP_INTERVAL_S)
 
     def sweep(self, *, is_full: bool = True) -> bool:
         """Repair and prune one batch of each kind, and return whether there is more to do."""

@@ -21,7 +21,7 @@ from dledger_py.integrations.django.table.databases import (
 )
 from dledger_py.integrations.django.table.statements import DjangoStatements
 from dledger_py.integrations.django.task_types import identify
-from dledger_py.integrations.django.tasks import DledgerBackend, task_topics
+from dledger_py.integrations.django.tasks import DEFAULT_PREFIX, DledgerBackend, task_topics
 from dledger_py.tasks.messages import check_run_after
 from dledger_py.tasks.table import requests
 from dledger_py.tasks.table.rows import Row, create_token
@@ -49,12 +49,14 @@ class TableBackend(DledgerBackend):
         if message.run_after is not None:
             check_run_after(message.run_after)
         key = getattr(task, "unique_key", None)
+        # The keys in the rows of release 0.11 have no prefix.
+        prefix = "" if self.topic_prefix == DEFAULT_PREFIX else self.topic_prefix
         row = Row.from_message(
             message,
             backend=self.alias,
             queue=task.queue_name,
             topic=self.topic_of(task.queue_name),
-            unique_key=key and f"{self.topic_prefix}{task.module_path}:{key}",
+            unique_key=key and f"{prefix}{task.module_path}:{key}",
         )
         database, has_key = current_alias(), bool(key or idempotency_key)
         with transaction.atomic(database, savepoint=False) if has_key else nullcontext():

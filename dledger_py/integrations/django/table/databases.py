@@ -21,7 +21,9 @@ class DjangoDatabase:
         options = {**connection.settings_dict["OPTIONS"]}
         options.pop("pool", None)
         if connection.vendor == "postgresql":
-            options.pop("isolation_level", None)
+            from django.db.backends.postgresql.psycopg_any import IsolationLevel
+
+            options["isolation_level"] = IsolationLevel.READ_COMMITTED  # Servers' defaults differ.
         connection.settings_dict = {**connection.settings_dict, "OPTIONS": options}
         try:
             use(DjangoConnection(self.name))
