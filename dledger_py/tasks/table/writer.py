@@ -205,7 +205,7 @@ def _next_multiple_s(interval_s: float) -> float:
 def _apply(
     connection: Connection, batch: Sequence[_Change], now_s: float, available_s: float
 ) -> list[object]:
-    """Return the result of each change, or the exception that concerns only that change."""
+    """Return the result of each change, or `RowUnavailable`. A damaged row makes it raise."""
     ids = {change.job_id for change in batch}
     stored = {row.id: row for row in connection.lock(ids, skip_locked=True)}
     locked = connection.existing("id", absent) if (absent := ids - stored.keys()) else set()
@@ -223,10 +223,7 @@ def _apply(
         if change.job_id in locked or change.result.done():
             results.append(RowUnavailable(change.job_id))
             continue
-        try:
-            row, result = change.rule(rows.get(change.job_id), situation)
-        except (ValueError, TypeError, LookupError) as error:  # Somebody has damaged the row.
-            row, result = None, error
+        row, result = change.rule(rows.get(change.job_id), situation)
         results.append(result)
         if row is not None:
             rows[row.id] = row
