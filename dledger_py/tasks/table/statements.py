@@ -42,7 +42,7 @@ class Statements(Protocol):
         """Insert the rows, except those whose `id` or `unique_hash` another row has."""
 
     def lock_duplicate(self, row: Row) -> Row | None:
-        """Lock and return the whole row that has the `id` or the `unique_hash` of *row*."""
+        """Lock and return the whole row that has the `unique_hash` of *row*, if there is one."""
 
     def read(self, ids: Collection[str]) -> list[Row]:
         """Return the whole rows that exist."""

@@ -41,13 +41,21 @@ class DjangoStatements:
         self._alias, self._connection = alias, connections[alias]
 
     def insert(self, rows: Sequence[Row]) -> None:
-        values = [self._values(row, COLUMNS) for row in rows]
-        self._execute(_insert_sql(self._connection.vendor), values)
+        if self._connection.vendor == "mysql":
+            rows = [row for row in rows if self.lock_duplicate(row) is None]
+        if values := [self._values(row, COLUMNS) for row in rows]:
+            self._execute(_insert_sql(self._connection.vendor), values)
 
     def lock_duplicate(self, row: Row) -> Row | None:
-        same = Q(id=row.id) | Q(unique_hash=row.unique_hash) if row.unique_hash else Q(id=row.id)
-        rows = _as_rows(self._records().select_for_update().filter(same)[:1], COLUMNS)
-        return rows[0] if rows else None
+        if row.unique_hash is None:
+            return None
+        same = self._records().filter(unique_hash=row.unique_hash)
+        if self._connection.vendor == "mysql":
+            # Workers lock a row before its key. This query or a refused insert would do the
+            # opposite, and could deadlock.
+            same = self._records().filter(id__in=list(same.values_list("id", flat=True)))
+        rows = _as_rows(same.select_for_update(), COLUMNS)
+        return rows[0] if rows and rows[0].unique_hash == row.unique_hash else None
 
     def read(self, ids: Collection[str]) -> list[Row]:
         return _as_rows(self._records().filter(id__in=ids), COLUMNS)
