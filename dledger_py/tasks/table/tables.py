@@ -5,6 +5,8 @@ import os
 import time
 from typing import Final
 
+# Exit hooks run in reverse order, and the one that closes the clients must follow `flush_tables`.
+import dledger_py.client.shared  # noqa: F401
 from dledger_py.tasks.table.connections import LimitedConnection
 from dledger_py.tasks.table.sender import Sender
 from dledger_py.tasks.table.statements import Database
