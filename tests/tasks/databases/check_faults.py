@@ -24,6 +24,9 @@ def short_limits(shop, monkeypatch):
         if name.startswith("POSTGRESQL_")
     }
     shorten(monkeypatch.setattr, TIMEOUT_S=0.4, **limits)
+    if shop.kind == "django":
+        queries = {"postgresql": limits["POSTGRESQL_TIME_AND_LIMITS"]}
+        shorten(monkeypatch.setattr, TIME_QUERIES=queries)
 
 
 @pytest.fixture

@@ -147,7 +147,7 @@ def _database(url):
         "ENGINE": f"django.db.backends.{vendor}",
         "NAME": url.database,
         "USER": url.username,
-        "HOST": url.host or url.query["unix_socket"],
+        "HOST": url.host or url.query.get("host") or url.query["unix_socket"],
         "PORT": url.port,
     }
 
