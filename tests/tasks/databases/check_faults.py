@@ -173,7 +173,7 @@ def test_the_server_ends_the_statements_that_wait_for_a_locked_table(shop, short
             lambda table: table.read([job]),
             lambda table: table.overdue([shop.topic], is_sent=False, by_s=0, limit=1),
         ):
-            with pytest.raises(Exception, match="timeout|not responded"):
+            with pytest.raises(Exception, match=r"timeout|not responded"):
                 connection.run(read)
             block_until(lambda: not shop.sql(waiting), interval_s=0.05, timeout_s=5)
 
