@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psycopg
 
-from tests.integrations.django.postgres import Postgres
 from tests.polling import PATIENCE_S, block_until
+from tests.postgres import Postgres
 
 ALL_JOBS_FINISHED = "NOT EXISTS (SELECT FROM dledger_tasks WHERE status IN ('READY', 'RUNNING'))"
 

@@ -87,7 +87,8 @@ class Shop:
 def shop(request, project, rocketmq, rocketmq_worker, monkeypatch):
     if (alias := request.param) == "postgres":
         request.getfixturevalue("running_postgres")
-    shop = Shop(alias, rocketmq, rocketmq_worker)
+    with use_backend():  # It decides the type of the tasks that are imported now.
+        shop = Shop(alias, rocketmq, rocketmq_worker)
     shorten(monkeypatch.setattr, **SHORT_TIMES)
     with use_backend(), override_settings(DATABASE_ROUTERS=[shop]):
         call_command("migrate", database=alias, verbosity=0)
@@ -244,16 +245,12 @@ def test_a_postponed_task_keeps_its_only_attempt(shop, backend):
         assert ("SUCCESSFUL", 1, "[]") == (row.status, len(row.worker_ids), row.errors)
 
 
-def test_a_fair_key_is_the_message_group_of_a_fair_handler(shop):
+def test_a_tenant_with_a_backlog_does_not_delay_another(shop):
     with transaction.atomic(shop.alias):
-        for tenant in ("busy", "busy", "quiet"):
+        for tenant in [*30 * ["busy"], "quiet"]:
             result = shop.task("record").using(fair_key=tenant).enqueue(tenant)
-    groups = sorted(shop.run_all())
-    assert ["busy", "busy", "quiet"] == groups
-    assert groups == sorted(message.group for message in shop.rocketmq.messages(TOPIC))
+    assert shop.run_all(concurrency=1).index("quiet") < 10
     assert "quiet" == default_task_backend.get_result(result.id).task.fair_key
-    handle_tasks(app := Worker())
-    assert [True] == [handler.fair for handler in app.handlers]
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", "America/Chicago"])
