@@ -26,6 +26,8 @@ def surround(owner, method, step):
     original = getattr(owner, method)
 
     def call(*arguments):
+        if step == "start" and os.environ.get("STEP") == "after send":
+            block_until(Path("proceed").exists)  # Only the sender's thread has paused.
         reach(f"before {step}")
         value = original(*arguments)
         if os.environ.get("STEP") == f"after {step}" and owner is Claim:
