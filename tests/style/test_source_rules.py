@@ -43,7 +43,6 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/client/transport/gevent_portal.py",
     "dledger_py/client/transport/loop_thread.py",
     "dledger_py/client/transport/thread_calls.py",  # The waiting thread raises the exception.
-    "dledger_py/worker/hooks.py",  # `isolate` throws the exception into the handler.
     "dledger_py/worker/threads.py",  # The waiting task raises the exception.
     "dledger_py/worker/wrappers.py",  # It throws the exception into the call.
     "dledger_py/client/transactions.py",  # A user's `check` may raise anything.

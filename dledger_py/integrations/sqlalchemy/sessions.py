@@ -1,7 +1,7 @@
 """The `TaskTable`, which runs statements in the transactions of an application's sessions."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 from sqlalchemy import Connection, Engine, MetaData, event
 from sqlalchemy.exc import UnboundExecutionError
@@ -12,11 +12,15 @@ from dledger_py.integrations.sqlalchemy.schema import define_table
 from dledger_py.integrations.sqlalchemy.statements import SqlAlchemyStatements
 from dledger_py.tasks.table.statements import Statements
 
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
-
 _CALLBACKS: Final = "dledger_py.after_transaction"
 """The key in `Session.info` of the functions to call when the session's transaction has ended."""
+
+
+class AsyncEngine(Protocol):
+    """SQLAlchemy's class of this name, whose import needs greenlet."""
+
+    @property
+    def sync_engine(self) -> Engine: ...
 
 
 class TaskTable:
