@@ -1,7 +1,7 @@
 """Converts a task's arguments and its return value to JSON and back, by their annotations."""
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -9,6 +9,7 @@ import msgspec
 
 from dledger_py.client.bodies import encode_body
 from dledger_py.tasks.messages import TaskMessage
+from dledger_py.tasks.values import encode_value
 from dledger_py.worker.signatures import (
     Function,
     JsonDecoder,
@@ -37,44 +38,47 @@ class TaskSignature:
     ) -> tuple[list[msgspec.Raw], dict[str, msgspec.Raw]]:
         """Return the arguments of a message. **Raises** TypeError if a worker would refuse them."""
         try:
-            self.signature.bind(*args, **kwargs)
-            encoded_args = [_encode(value) for value in args]
-            encoded_kwargs = {name: _encode(value) for name, value in kwargs.items()}
+            bound = self.signature.bind(*args, **kwargs)
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
-        self._decode(encoded_args, encoded_kwargs)
-        return encoded_args, encoded_kwargs
+        self._convert(bound, lambda value, decode: msgspec.Raw(encode_value(value, decode)))
+        encoded = list(bound.args)
+        # The arguments that were passed by name keep it.
+        named = dict(
+            zip(list(self.signature.parameters)[len(args) :], encoded[len(args) :], strict=False)
+        )
+        return encoded[: len(args)], named | bound.kwargs
 
     def decode(self, message: TaskMessage) -> inspect.BoundArguments:
         """Return the arguments of a call, with its defaults. **Raises** TypeError."""
-        arguments = self._decode(message.args, message.kwargs)
+        arguments = self.signature.bind(*message.args, **message.kwargs)
+        self._convert(arguments, _decode_argument)
         arguments.apply_defaults()
         return arguments
 
     def encode_result(self, value: object) -> str:
         """Return a return value as JSON. **Raises** TypeError or ValueError."""
-        return encode_body(None, json=value).decode()
+        return encode_body(encode_value(value, self._result_decoder)).decode()
 
     def decode_result(self, text: str) -> Any:
         """Return a stored return value. **Raises** ValueError if it has another type."""
         return self._result_decoder(text.encode())
 
-    def _decode(
-        self, args: Sequence[msgspec.Raw], kwargs: Mapping[str, msgspec.Raw]
-    ) -> inspect.BoundArguments:
-        bound = self.signature.bind(*args, **kwargs)
-        for name, encoded in bound.arguments.items():
-            decode = self._decoders[name]
+    def _convert(
+        self, bound: inspect.BoundArguments, convert: Callable[[Any, JsonDecoder], object]
+    ) -> None:
+        """Replace each argument, including those in `*args` and `**kwargs`."""
+        for name, value in bound.arguments.items():
+            decode, kind = self._decoders[name], self.signature.parameters[name].kind
             try:
-                if isinstance(encoded, tuple):  # These are the values of *args.
-                    bound.arguments[name] = tuple(decode(bytes(item)) for item in encoded)
-                elif isinstance(encoded, dict):
-                    bound.arguments[name] = {key: decode(bytes(encoded[key])) for key in encoded}
+                if kind is inspect.Parameter.VAR_POSITIONAL:
+                    bound.arguments[name] = tuple(convert(item, decode) for item in value)
+                elif kind is inspect.Parameter.VAR_KEYWORD:
+                    bound.arguments[name] = {key: convert(value[key], decode) for key in value}
                 else:
-                    bound.arguments[name] = decode(bytes(encoded))
-            except ValueError as error:
+                    bound.arguments[name] = convert(value, decode)
+            except TypeError as error:
                 raise TypeError(f"argument {name!r} of {self._name}(): {error}") from None
-        return bound
 
     @cached_property
     def _decoders(self) -> dict[str, JsonDecoder]:
@@ -104,5 +108,8 @@ class TaskSignature:
             raise TypeError(f"{where} cannot be stored as JSON: {error}") from None
 
 
-def _encode(value: object) -> msgspec.Raw:
-    return msgspec.Raw(encode_body(None, json=value))
+def _decode_argument(encoded: msgspec.Raw, decode: JsonDecoder) -> object:
+    try:
+        return decode(bytes(encoded))
+    except ValueError as error:
+        raise TypeError(str(error)) from None

@@ -18,7 +18,7 @@ from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.runners import JobRunner, decision_of, wait_for_row
 from dledger_py.tasks.stores import Store
 from dledger_py.tasks.table.claims import Claim
-from dledger_py.tasks.table.rows import Row
+from dledger_py.tasks.table.rows import UNSTORED_VALUE, Row
 from dledger_py.tasks.table.rules import Verdict
 from dledger_py.tasks.table.tables import Table
 from dledger_py.tasks.topics import TaskTopics
@@ -101,6 +101,7 @@ class TaskDefinition(JobRunner):
         try:
             attempt.value = self.signature.encode_result(value)
         except Exception as error:  # The work has been done, so it must not be repeated.
+            attempt.value = UNSTORED_VALUE
             logger.warning("task %s succeeded, but its result is not stored: %s", self.name, error)
 
     # --- the hook --------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from dledger_py.tasks.arguments import TaskSignature
 from dledger_py.tasks.errors import TaskCancelled, TaskFailed, UnknownJob
 from dledger_py.tasks.stores import Change, Store
 from dledger_py.tasks.table import requests
-from dledger_py.tasks.table.rows import Row, Status, create_token
+from dledger_py.tasks.table.rows import UNSTORED_VALUE, Row, Status, create_token
 from dledger_py.tasks.table.statements import Statements
 from dledger_py.worker.options import checked_seconds
 
@@ -122,6 +122,11 @@ class Job[R]:
             raise TaskCancelled(f"job {self.id} was cancelled")
         if row.status == Status.FAILED:
             raise TaskFailed(row.last_traceback)
+        if row.return_value == UNSTORED_VALUE:
+            raise ValueError(
+                f"job {self.id} has succeeded, but its value could not be stored; the worker's log "
+                "has the reason"
+            )
         return cast(R, self._signature.decode_result(row.return_value))
 
     def _cancel(self, statements: Statements) -> bool:

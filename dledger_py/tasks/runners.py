@@ -26,6 +26,7 @@ from dledger_py.tasks.errors import TaskExpired, TaskLost
 from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.table import rules
 from dledger_py.tasks.table.claims import Claim, Decision
+from dledger_py.tasks.table.requests import is_valid_id
 from dledger_py.tasks.table.rows import Row, Status
 from dledger_py.tasks.table.rules import Verdict
 from dledger_py.tasks.table.tables import Table
@@ -74,11 +75,19 @@ class JobRunner(ABC):
         )
         if body.token is None:
             return _as_outcome(objection) if objection else await call(new_attempt())
+        if not is_valid_id(body.id):
+            return Reject(f"no row can have the id {body.id!r:.80}")
         try:
             table = self.table_of(body)
         except UnknownTask as error:
             return error
         claim = Claim(table, body.id, body.token)
+        if isinstance(objection, TaskExpired):
+            _, verdict = await decision_of(claim.expire(body.expires_at, objection))
+            if verdict is Verdict.WAIT:
+                return wait_for_row(message)
+            if verdict is not Verdict.FAILED:
+                objection = None
         row, verdict = await _decide(claim, objection)
         has_failed = verdict is Verdict.MISSING or (row and row.status == Status.FAILED)
         if has_failed and was_resent(message):

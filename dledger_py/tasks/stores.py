@@ -106,7 +106,7 @@ class Store:
 
         send = self._sending(change)
         try:
-            return self.table().callers_connection.run(work)
+            return self.table().callers_changes.run(work)
         finally:
             send()
 
@@ -119,7 +119,7 @@ class Store:
 
     def read(self, job_id: str) -> Row | None:
         """Return a job's row as it has been committed."""
-        rows = self.table().callers_connection.run(lambda table: table.read([job_id]))
+        rows = self.table().callers_reads.run(lambda table: table.read([job_id]))
         return rows[0] if rows else None
 
     def _sending[T](self, change: Change[T]) -> Callable[[], None]:

@@ -115,13 +115,14 @@ class _SentryScope(CallScope):
 
 def _name_transaction(name: str, event: Event, _hint: Hint) -> Event:
     """Unlike `set_transaction_name`, this does not rename a span that surrounds the worker."""
-    event.setdefault("transaction", name)
+    event["transaction"] = name  # Otherwise, it can be the call's last SQL statement.
     return event
 
 
 def _message_tags(message: Message) -> dict[str, str]:
     return {
         "dledger.message_id": message.message_id,
+        **({"dledger.key": message.keys[0]} if message.keys else {}),
         "dledger.attempt": str(message.delivery_attempt),
     }
 

@@ -9,8 +9,8 @@ from attrs import define, evolve, field
 
 from dledger_py.client import Receipt, SendUncertain
 from dledger_py.tasks.table.connections import TIMEOUT_S
+from dledger_py.tasks.table.postgresql import SERVER_TIMEOUT_MS
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS
-from dledger_py.tasks.table.statements import SERVER_TIMEOUT_MS
 
 
 class Clock:

@@ -105,6 +105,28 @@ def test_a_cancellation_is_part_of_its_transaction(shop, rocketmq, rocketmq_work
         cancelled.result()
 
 
+@pytest.mark.parametrize("expires", [None, "1d"])
+def test_a_unique_job_lives_as_long_as_the_one_that_it_stands_for(
+    shop, rocketmq, rocketmq_worker, expires
+):
+    stale = shop.split.using(expires="1m").enqueue("stale")
+    job = shop.split.using(unique_key="a", expires="1m").enqueue("shared")
+    rocketmq.clock.advance(hours=1)
+    assert job == shop.split.using(unique_key="a", expires=expires).enqueue("shared")
+    with rocketmq_worker(shop.app) as worker:
+        worker.wait_idle()
+    assert (["shared"], Status.FAILED) == (shop.calls, stale.status())
+
+
+def test_a_result_that_would_change_is_an_error_for_its_reader(shop, rocketmq_worker):
+    @shop.app.task
+    def measure() -> float | None:
+        return float("nan")
+
+    with rocketmq_worker(shop.app), pytest.raises(ValueError, match="has succeeded, but"):
+        measure.enqueue().result()
+
+
 def test_a_job_is_found_only_through_its_own_task(shop):
     other, job = shop.app.task(name="other")(lambda: None), shop.split.enqueue("secret")
     assert not other.job(job.id).cancel()

@@ -18,7 +18,7 @@ from attrs import define, field
 from dledger_py.remoting.wire.properties import RESEND_KEYS
 from dledger_py.tasks import runners
 from dledger_py.tasks.messages import TaskMessage
-from dledger_py.tasks.table import background, claims, requests, rows, sweeper, writer
+from dledger_py.tasks.table import background, claims, requests, rows, sender, sweeper, writer
 from dledger_py.tasks.table.rows import Row, Status
 from dledger_py.tasks.table.rules import SILENCE_S
 from dledger_py.tasks.table.sender import Sender
@@ -401,6 +401,7 @@ def new_story(monkeypatch):
     for module in (rows, claims, sweeper):
         monkeypatch.setattr(module, "create_token", lambda: f"token{next(tokens)}")
     monkeypatch.setattr(background.Background, "wake", lambda _: None)
+    monkeypatch.setattr(sender, "BURST_PAUSE_S", 0)
     monkeypatch.setattr(Sender, "wait_idle", lambda *_: None)
     monkeypatch.setattr(sweeper, "_has_effect", has_effect)
     monkeypatch.setattr(runners, "_result", result_of)

@@ -1,12 +1,14 @@
 """Tests tasks that are kept only in the broker."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from itertools import groupby
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import anyio
 import pydantic
@@ -26,6 +28,23 @@ class Page:
 
 class Owner(pydantic.BaseModel):
     name: str
+
+
+class Login(pydantic.BaseModel):
+    token: pydantic.SecretStr | None = None
+    user_id: int = pydantic.Field(0, serialization_alias="userId")
+    tenant: str = pydantic.Field("public", exclude=True)
+    owner: Owner | None = None
+    id: UUID = pydantic.Field(default_factory=uuid4)
+
+
+class Heir(Owner):
+    share: int = 1
+
+
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    email: str | None = None
 
 
 @pytest.fixture
@@ -76,6 +95,39 @@ def test_a_task_receives_values_of_its_annotated_types(app, calls, rocketmq_work
         (Page(1), owner, (UUID(int=7),), at, {"price": Decimal("1.10"), "self": None}),
         (b"\xff", {"a": [2**70]}, "en", job.id),
     ] == calls
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "where"),
+    [
+        (Login, Login(token="hunter2"), " at .token"),
+        (list[Login], [Login(), Login(user_id=5)], r" at \[1\].user_id"),
+        (Login, Login(tenant="acme"), " at .tenant"),
+        (Login, Login(owner=Heir(name="Ada")), " at .owner"),
+        (Owner | Patch, Patch(name="Ada"), ""),
+        (float | None, float("nan"), ""),
+        (dict[str, Any], {"page": Page(1)}, r" at \['page'\]"),
+    ],
+)
+def test_an_argument_that_would_arrive_changed_is_refused(app, kind, value, where):
+    @app.task
+    def use(argument: kind) -> None: ...
+
+    with pytest.raises(TypeError, match=f"'argument' of use.*value{where} would change") as raised:
+        use.prepare(value)
+    assert "hunter2" not in str(raised.value)
+
+
+def test_equal_values_arrive_with_their_unset_fields(app, calls, rocketmq_worker):
+    @app.task
+    def use(login: Login, patch: Patch, numbers: Sequence[float], at: datetime) -> None:
+        calls.extend([login.id, patch.model_dump(exclude_unset=True), numbers, at.timestamp()])
+
+    repeated = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    with rocketmq_worker(app) as worker:
+        use.enqueue(login := Login(), Patch(name="x"), at=repeated, numbers=(1, 2.5))
+        worker.wait_idle()
+    assert [login.id, {"name": "x"}, [1, 2.5], repeated.timestamp()] == calls
 
 
 async def test_async_code_enqueues_and_the_tools_show_the_call(app, note, calls, rocketmq):

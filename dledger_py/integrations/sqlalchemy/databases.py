@@ -2,10 +2,11 @@
 
 import asyncio
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from attrs import frozen
-from sqlalchemy import Connection, Engine, Table
+from sqlalchemy import Connection, Engine, MetaData, Table
 
 from dledger_py.integrations.sqlalchemy.statements import INSERTS, SqlAlchemyConnection
 from dledger_py.tasks.table import statements
@@ -35,8 +36,17 @@ class SqlAlchemyDatabase:
             )
 
     def has(self, connection: Connection) -> bool:
-        """Check whether *connection* reaches the same table, with whichever user and driver."""
-        return _place(self.engine, self.table) == _place(connection, self.table)
+        """Check whether *connection* reaches the same database, with whichever user and driver."""
+        return _place(self.engine) == _place(connection.engine)
+
+    def table_for(self, connection: Connection) -> Table:
+        """Return the table with its schema, which a session's tenant then does not change."""
+        if self.engine.dialect.name == "sqlite":
+            return self.table
+        translations = self.engine.get_execution_options().get("schema_translate_map") or {}
+        schema = translations.get(self.table.schema, self.table.schema)
+        default = getattr(self.engine.dialect, "default_schema_name", None)  # Connecting sets it.
+        return _in_schema(self.table, schema or default or connection.dialect.default_schema_name)
 
     def connect(self, use: Callable[[statements.Connection], None]) -> None:
         # The new pool connects like the old one. An async pool belongs to one event loop.
@@ -53,7 +63,7 @@ class SqlAlchemyDatabase:
                 with engine.connect() as connection:
                     connection.execution_options(isolation_level="AUTOCOMMIT")
                     try:
-                        use(SqlAlchemyConnection(connection, self.table))
+                        use(SqlAlchemyConnection(connection, self.table_for(connection)))
                     finally:
                         connection.invalidate()  # This closes it without a further statement.
             finally:
@@ -68,7 +78,12 @@ class SqlAlchemyDatabase:
             serve()
 
 
-def _place(bind: Engine | Connection, table: Table) -> tuple[Any, ...]:
-    url, schemas = bind.engine.url, bind.get_execution_options().get("schema_translate_map") or {}
+@cache
+def _in_schema(table: Table, schema: str) -> Table:
+    return table.to_metadata(MetaData(), schema=schema)
+
+
+def _place(engine: Engine) -> tuple[Any, ...]:
+    url = engine.url
     server = url.host, url.port or 5432, url.query.get("host"), url.query.get("port")
-    return url.get_backend_name(), server, url.database, schemas.get(table.schema, table.schema)
+    return url.get_backend_name(), server, url.database

@@ -18,7 +18,7 @@ from sqlalchemy import (
 )
 
 
-def define_table(metadata: MetaData, name: str) -> Table:
+def define_table(metadata: MetaData, name: str, schema: str | None) -> Table:
     """Add the table to *metadata*."""
     time = DateTime(timezone=True)
     return Table(
@@ -49,4 +49,5 @@ def define_table(metadata: MetaData, name: str) -> Table:
         Index(f"{name}_unique", "unique_hash", unique=True),
         Index(f"{name}_overdue", "topic", "is_sent", "check_at"),
         Index(f"{name}_finished", "backend", "finished_at"),
+        schema=schema,
     )

@@ -30,6 +30,7 @@ class TaskTable:
     - *engine*: a blocking or async engine, or a function that returns the current one. Sessions
       that enqueue jobs must use the same database.
     - *name*: the name of the table. Several applications can share one `TaskTable`.
+    - *schema*: its schema in PostgreSQL. The default is that of *metadata*, or else the engine's.
 
     **Raises** TypeError or ValueError if the engine is unsuitable.
     """
@@ -40,10 +41,11 @@ class TaskTable:
         engine: Engine | AsyncEngine | Callable[[], Engine | AsyncEngine],
         *,
         name: str = "dledger_tasks",
+        schema: str | None = None,
     ) -> None:
         if not isinstance(metadata, MetaData):
             raise TypeError(f"expected a MetaData such as Base.metadata, not {metadata!r:.80}")
-        self.table = define_table(metadata, name)
+        self.table = define_table(metadata, name, schema)
         """SQLAlchemy's `Table`, for your own queries. Do not change its rows."""
         self._engine = engine
         self._database: SqlAlchemyDatabase | None = None
@@ -76,8 +78,14 @@ class TaskTable:
             is_async = hasattr(session, "run_sync")
             raise TypeError(f"session must be a Session, not {session!r:.80}{advice * is_async}")
         connection = self._connection_of(session)
+        table = self.database().table_for(connection)
+        if (translated := connection.schema_for_object(table)) != table.schema:
+            raise ValueError(
+                f"the session translates the schema {table.schema!r}, in which workers look for "
+                f"its jobs, to {translated!r}; give the TaskTable a schema= that all tenants share"
+            )
         session.info.setdefault(_CALLBACKS, []).append(then)
-        return work(SqlAlchemyStatements(connection, self.table))
+        return work(SqlAlchemyStatements(connection, table))
 
     async def run_async[T](
         self, session: Any, work: Callable[[Statements], T], then: Callable[[], None]
@@ -109,7 +117,7 @@ class TaskTable:
         if not database.has(connection):
             raise ValueError(
                 f"the session uses {connection.engine.url}, but the workers would look for its "
-                f"jobs in {database.engine.url}; both must have the same database and schema"
+                f"jobs in {database.engine.url}; both must have the same database"
             )
         return connection
 

@@ -4,18 +4,19 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, cached_property
 from typing import Any, Final
 
-from sqlalchemy import Connection, Executable, Table, bindparam, false, or_, select
-from sqlalchemy.dialects import postgresql, sqlite
+from sqlalchemy import Connection, Executable, Table, bindparam, false, or_, select, text
+from sqlalchemy.dialects.postgresql import Insert as PostgresqlInsert
+from sqlalchemy.dialects.sqlite import Insert as SqliteInsert
 
+from dledger_py.tasks.table import postgresql
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
-from dledger_py.tasks.table.statements import POSTGRESQL_END_STUCK, POSTGRESQL_TIME_AND_LIMITS
 
-INSERTS: Final[dict[str, Callable[[Table], postgresql.Insert | sqlite.Insert]]] = {
-    "postgresql": postgresql.insert,
-    "sqlite": sqlite.insert,
+INSERTS: Final[dict[str, Callable[[Table], PostgresqlInsert | SqliteInsert]]] = {
+    "postgresql": PostgresqlInsert,
+    "sqlite": SqliteInsert,
 }
 """The supported dialects."""
 
@@ -28,12 +29,13 @@ class _Queries:
         without_arguments = select(*(column for column in table.c if column.name != "arguments"))
         self.insert = INSERTS[dialect](table).on_conflict_do_nothing()
         self.read = select(table).where(has_id)
-        self.lock = without_arguments.where(has_id).with_for_update()
-        self.lock_available = self.lock.with_for_update(skip_locked=True)
+        self.read_without_arguments = without_arguments.where(has_id)
         self.save = table.update().where(table.c.id == bindparam("row_id"))
 
 
 _queries = cache(_Queries)
+_batch_sql = cache(postgresql.BatchSql)
+_text = cache(text)
 
 
 class SqlAlchemyStatements:
@@ -57,15 +59,22 @@ class SqlAlchemyStatements:
         return rows[0] if rows else None
 
     def read(self, ids: Collection[str]) -> list[Row]:
+        if not self._is_sqlite:
+            return self._fetch(self._batch_sql.read, ids)
         return self._rows(self._queries.read, {"ids": list(ids)})
 
     def lock(self, ids: Collection[str], *, skip_locked: bool) -> list[Row]:
-        if self._is_sqlite:  # It can lock only the whole database, which any write does.
-            self._connection.execute(self._table.delete().where(false()))
-        query = self._queries.lock_available if skip_locked else self._queries.lock
-        return self._rows(query, {"ids": list(ids)})
+        if not self._is_sqlite:
+            sql = self._batch_sql
+            return self._fetch(sql.lock_available if skip_locked else sql.lock, ids)
+        # SQLite can lock only the whole database, which any write does.
+        self._connection.execute(self._table.delete().where(false()))
+        return self._rows(self._queries.read_without_arguments, {"ids": list(ids)})
 
     def save(self, rows: Sequence[Row]) -> None:
+        if not self._is_sqlite:
+            self._connection.execute(_text(self._batch_sql.save), postgresql.encode_rows(rows))
+            return
         values = [{"row_id": row.id, **_values(row, CHANGING_COLUMNS)} for row in rows]
         self._connection.execute(self._queries.save, values)
 
@@ -93,6 +102,19 @@ class SqlAlchemyStatements:
         if ids:
             self._connection.execute(self._table.delete().where(columns.id.in_(ids)))
         return len(ids)
+
+    @cached_property
+    def _batch_sql(self) -> postgresql.BatchSql:
+        parts = self._connection.schema_for_object(self._table), self._table.name
+        name = ".".join(
+            map(self._connection.dialect.identifier_preparer.quote, filter(None, parts))
+        )
+        return _batch_sql(name, tuple(self._table.c.keys()), ":{}")
+
+    def _fetch(self, sql: str, ids: Collection[str]) -> list[Row]:
+        return postgresql.decode_rows(
+            self._connection.scalar(_text(sql), postgresql.encode_ids(ids))
+        )
 
     def _rows(self, query: Executable, parameters: Mapping[str, Any]) -> list[Row]:
         rows = []
@@ -129,13 +151,13 @@ class SqlAlchemyConnection(SqlAlchemyStatements):
             yield time.time()
         else:
             execute("BEGIN ISOLATION LEVEL READ COMMITTED")
-            yield float(execute(POSTGRESQL_TIME_AND_LIMITS).one()[0])
+            yield float(execute(postgresql.TIME_AND_LIMITS).one()[0])
         execute("COMMIT")
         self._is_in_transaction = False
 
     def end_stuck_transactions(self) -> None:
         if not self._is_sqlite:
-            self._connection.exec_driver_sql(POSTGRESQL_END_STUCK).all()
+            self._connection.exec_driver_sql(postgresql.END_STUCK).all()
 
     def _limited(self) -> AbstractContextManager[object]:
         return nullcontext() if self._is_sqlite or self._is_in_transaction else self.transaction()

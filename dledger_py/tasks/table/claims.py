@@ -7,6 +7,7 @@ waits for the brokers or for a task.
 import os
 import socket
 from concurrent.futures import Future
+from datetime import datetime
 from functools import partial
 from typing import Final
 
@@ -41,6 +42,11 @@ class Claim:
     def refuse(self, error: BaseException) -> Future[Decision]:
         """Fail the job with *error* instead of starting it."""
         return self._decide(partial(rules.refuse, token=self._token, error=describe_error(error)))
+
+    def expire(self, expired_at: datetime | None, error: BaseException) -> Future[Decision]:
+        """Like `refuse`, unless the row expires later than its message has."""
+        rule = partial(rules.expire, token=self._token, expired_at=expired_at)
+        return self._decide(partial(rule, error=describe_error(error)))
 
     def start(self) -> Future[Decision]:
         """Start the job if its row allows that. The caller must then call `keep`."""

@@ -21,6 +21,8 @@ TIMEOUT_S: Final = 10.0
 TIMEOUT_S_MAX: Final = 80.0
 """The limit doubles while statements hang, so that abandoned connections do not pile up."""
 
+POOL_CONNECTIONS_MAX: Final = 8  # A server allows about 100 connections for all processes.
+
 type Work[T] = Callable[[Connection], T]
 
 
@@ -67,6 +69,29 @@ class LimitedConnection:
     def _abandon(self, result: Future[Any]) -> None:
         result.cancel()  # This succeeds if the thread is still connecting.
         self._thread = None
+
+
+class ConnectionPool:
+    """Several connections, for work that may wait for a lock and must not delay other work."""
+
+    def __init__(self, database: Database) -> None:
+        # Using the most recent one first lets the others close.
+        self._free = queue.LifoQueue[LimitedConnection]()
+        for _ in range(POOL_CONNECTIONS_MAX):
+            self._free.put(LimitedConnection(database))
+
+    def run[T](self, work: Work[T]) -> T:
+        """Like `LimitedConnection.run`."""
+        try:
+            connection = self._free.get(timeout=TIMEOUT_S)
+        except queue.Empty:
+            raise DatabaseTimeout(
+                f"{POOL_CONNECTIONS_MAX} earlier calls are still waiting for the database or a lock"
+            ) from None
+        try:
+            return connection.run(work)
+        finally:
+            self._free.put(connection)
 
 
 class _ConnectionThread:

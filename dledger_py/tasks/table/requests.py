@@ -40,7 +40,9 @@ def _row_of_key(statements: Statements, row: Row) -> Row:
         if same_id := statements.read([row.id]):  # That job may be running, so it is not locked.
             return same_id[0]
         if (stored := statements.lock_duplicate(row)) is not None:
-            return stored
+            if (extended := rules.extend_expiry(stored, row.expires_at)) is not stored:
+                statements.save([extended])
+            return extended
         statements.insert([row])
     raise RuntimeError(f"the table of tasks neither accepts job {row.id} nor has one with its key")
 

@@ -16,6 +16,9 @@ from dledger_py.tasks.messages import TaskMessage, due_at
 SEND_WAIT_S: Final = 3.0
 """How long the workers leave an unsent job to the process that is about to send it."""
 
+UNSTORED_VALUE: Final = ""
+"""The `return_value` of a successful job whose value JSON cannot represent."""
+
 CHANGING_COLUMNS: Final = (
     *("topic", "expires_at", "unique_hash", "status", "started_at"),
     *("last_attempted_at", "finished_at", "worker_ids", "errors", "return_value"),

@@ -121,6 +121,23 @@ def refuse(
     return _finished(row, situation, Status.FAILED, error), Verdict.FAILED
 
 
+def expire(
+    row: Row | None, situation: Situation, *, token: str, expired_at: datetime | None, error: Error
+) -> tuple[Row | None, Verdict]:
+    """Like `refuse`, for a message that has expired. The row may have been given more time."""
+    is_extended = row is not None and row.expires_at != expired_at
+    if row is not None and is_extended and not (row.expires_at and row.expires_at <= situation.now):
+        return admit(row, situation, token=token)
+    return refuse(row, situation, token=token, error=error)
+
+
+def extend_expiry(row: Row, expires_at: datetime | None) -> Row:
+    """Let a job that stands in for a new one live at least as long as that would."""
+    if row.expires_at is None or (expires_at is not None and expires_at <= row.expires_at):
+        return row
+    return evolve(row, expires_at=expires_at)
+
+
 def renew(row: Row | None, situation: Situation, *, claim: str) -> tuple[Row | None, None]:
     """Record that the attempt *claim* is still running."""
     if row is None or not _is_running(row, claim):

@@ -10,6 +10,7 @@ Invariants:
 import logging
 import math
 import threading
+import time
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from functools import partial
@@ -37,6 +38,9 @@ WAITING_MAX: Final = 100_000
 SEND_TIMEOUT_S: Final = 2.0
 """This is enough for a leader change, and limits how long one topic holds up the others."""
 
+BURST_PAUSE_S: Final = 0.02
+"""If several jobs have arrived during one send, the next batch waits this long for more."""
+
 MARK_WITHIN_S: Final = 0.5
 """Most jobs have started by then, so their rows need not be written to record the send."""
 
@@ -56,7 +60,7 @@ class Sender:
         self._background = Background("task table sender", self.send_waiting)
         self._lock = threading.Condition()
         self._waiting = deque[_Unsent](maxlen=WAITING_MAX)
-        self._is_sending = False
+        self._is_sending = self._is_in_burst = False
         self._log_level = logging.WARNING
 
     def send(self, topics: TaskTopics, tokens: Iterable[tuple[str, str]]) -> None:
@@ -83,6 +87,8 @@ class Sender:
 
     def send_waiting(self) -> float:
         """Send one batch, and return the seconds until the next one."""
+        if self._is_in_burst:
+            time.sleep(BURST_PAUSE_S)
         with self._lock:
             count = min(len(self._waiting), BATCH_ROWS_MAX)
             batch = [self._waiting.popleft() for _ in range(count)]
@@ -94,6 +100,7 @@ class Sender:
             self._report(error)
         with self._lock:
             self._is_sending = False
+            self._is_in_burst = 1 < len(self._waiting) < BATCH_ROWS_MAX
             self._lock.notify_all()
             return 0 if self._waiting else math.inf
 

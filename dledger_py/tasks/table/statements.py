@@ -6,33 +6,9 @@ Any of them may raise any exception, hang, or take effect without a reply.
 from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime
-from typing import Final, Protocol
+from typing import Protocol
 
 from dledger_py.tasks.table.rows import Row
-
-SERVER_TIMEOUT_MS: Final = 8_000
-"""When the server ends a statement or a silent transaction of ours, which frees its locks."""
-
-_TRANSACTION_NAME: Final = "dledger task table"
-
-POSTGRESQL_TIME_AND_LIMITS: Final = (
-    "SELECT extract(epoch FROM clock_timestamp()), "
-    f"set_config('application_name', '{_TRANSACTION_NAME}', true), "
-    f"set_config('statement_timeout', '{SERVER_TIMEOUT_MS}', true), "
-    f"set_config('idle_in_transaction_session_timeout', '{SERVER_TIMEOUT_MS}', true)"
-)
-"""The first query of a transaction. Its settings end with that, so they suit a pooling proxy."""
-
-POSTGRESQL_END_STUCK: Final = (
-    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
-    f"WHERE application_name = '{_TRANSACTION_NAME}' AND wait_event_type = 'Client' "
-    "AND datname = current_database() AND usename = current_user "
-    f"AND query_start < clock_timestamp() - interval '{SERVER_TIMEOUT_MS} ms'"
-)
-"""Neither limit applies while the server waits for the rest of a statement that has several parts.
-
-Drivers send a batch, and often a prepared statement, in that way.
-"""
 
 
 class Statements(Protocol):

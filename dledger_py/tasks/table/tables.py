@@ -7,7 +7,7 @@ from typing import Final
 
 # Exit hooks run in reverse order, and the one that closes the clients must follow `flush_tables`.
 import dledger_py.client.shared  # noqa: F401
-from dledger_py.tasks.table.connections import LimitedConnection
+from dledger_py.tasks.table.connections import ConnectionPool, LimitedConnection
 from dledger_py.tasks.table.sender import Sender
 from dledger_py.tasks.table.statements import Database
 from dledger_py.tasks.table.writer import Writer
@@ -22,8 +22,9 @@ class Table:
     def __init__(self, database: Database) -> None:
         self.database = database
         self.connection = LimitedConnection(database)
-        self.callers_connection = LimitedConnection(database)
-        """For an application's calls, which may wait for a lock and must not delay the rest."""
+        self.callers_reads = LimitedConnection(database)
+        self.callers_changes = ConnectionPool(database)
+        """For an application's calls without a session. Only a change can wait for a lock."""
         self.writer = Writer(self.connection)
         self.sender = Sender(database.name, self.connection, self.writer)
 

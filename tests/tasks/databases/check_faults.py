@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 from sqlalchemy import text
 
-from dledger_py.tasks.table import statements, tables
+from dledger_py.tasks.table import postgresql, tables
 from dledger_py.tasks.table.tables import flush_tables
 from tests.polling import block_until
 from tests.tasks.databases.proxy import KINDS
@@ -19,13 +19,12 @@ PROMPTLY = {"timeout_s": 15}
 @pytest.fixture
 def short_limits(shop, monkeypatch):
     limits = {
-        name: sql.replace(str(statements.SERVER_TIMEOUT_MS), "300")
-        for name, sql in vars(statements).items()
-        if name.startswith("POSTGRESQL_")
+        name: getattr(postgresql, name).replace(str(postgresql.SERVER_TIMEOUT_MS), "300")
+        for name in ("TIME_AND_LIMITS", "END_STUCK")
     }
     shorten(monkeypatch.setattr, TIMEOUT_S=0.4, **limits)
     if shop.kind == "django":
-        queries = {"postgresql": limits["POSTGRESQL_TIME_AND_LIMITS"]}
+        queries = {"postgresql": limits["TIME_AND_LIMITS"]}
         shorten(monkeypatch.setattr, TIME_QUERIES=queries)
 
 

@@ -14,8 +14,8 @@ from django.db.models import Q, QuerySet
 
 from dledger_py.integrations.django.table.models import TaskRecord
 from dledger_py.integrations.django.times import as_aware, as_project_time
+from dledger_py.tasks.table import postgresql
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
-from dledger_py.tasks.table.statements import POSTGRESQL_END_STUCK, POSTGRESQL_TIME_AND_LIMITS
 
 COLUMNS: Final = tuple(field.name for field in fields(Row))
 COLUMNS_WITHOUT_ARGUMENTS: Final = tuple(name for name in COLUMNS if name != "arguments")
@@ -29,7 +29,7 @@ ON_CONFLICT: Final = {
 """The supported vendors."""
 
 TIME_QUERIES: Final = {
-    "postgresql": POSTGRESQL_TIME_AND_LIMITS,
+    "postgresql": postgresql.TIME_AND_LIMITS,
     "mysql": "SELECT UNIX_TIMESTAMP(NOW(6))",
 }
 
@@ -39,6 +39,7 @@ class DjangoStatements:
 
     def __init__(self, alias: str) -> None:
         self._alias, self._connection = alias, connections[alias]
+        self._is_postgresql = self._connection.vendor == "postgresql"
 
     def insert(self, rows: Sequence[Row]) -> None:
         if self._connection.vendor == "mysql":
@@ -58,14 +59,22 @@ class DjangoStatements:
         return rows[0] if rows and rows[0].unique_hash == row.unique_hash else None
 
     def read(self, ids: Collection[str]) -> list[Row]:
+        if self._is_postgresql:
+            return self._fetch(_BATCH_SQL.read, ids)
         return _as_rows(self._records().filter(id__in=ids), COLUMNS)
 
     def lock(self, ids: Collection[str], *, skip_locked: bool) -> list[Row]:
+        if self._is_postgresql:
+            return self._fetch(_BATCH_SQL.lock_available if skip_locked else _BATCH_SQL.lock, ids)
         records = self._records().select_for_update(skip_locked=skip_locked).filter(id__in=ids)
         return _as_rows(records, COLUMNS_WITHOUT_ARGUMENTS)
 
     def save(self, rows: Sequence[Row]) -> None:
-        self._execute(_SAVE_SQL, [[*self._values(row, CHANGING_COLUMNS), row.id] for row in rows])
+        if self._is_postgresql:
+            self._execute(_BATCH_SQL.save, [postgresql.encode_rows(rows)])
+        else:
+            values = [[*self._values(row, CHANGING_COLUMNS), row.id] for row in rows]
+            self._execute(_SAVE_SQL, values)
 
     def existing(self, column: str, values: Collection[str]) -> set[str]:
         records = self._records().filter(**{f"{column}__in": values})
@@ -105,7 +114,12 @@ class DjangoStatements:
         records = self._records().select_for_update(skip_locked=True).filter(condition)
         return list(records.values_list("id", flat=True)[:limit])
 
-    def _execute(self, sql: str, values: Sequence[Sequence[Any]]) -> None:
+    def _fetch(self, sql: str, ids: Collection[str]) -> list[Row]:
+        with self._connection.cursor() as cursor:
+            cursor.execute(sql, postgresql.encode_ids(ids))
+            return postgresql.decode_rows(cursor.fetchone()[0])
+
+    def _execute(self, sql: str, values: Sequence[Any]) -> None:
         """The ORM would take several times as long as the database to write these rows."""
         with (
             transaction.mark_for_rollback_on_error(self._alias),
@@ -151,15 +165,16 @@ class DjangoConnection(DjangoStatements):
             yield now_s
 
     def end_stuck_transactions(self) -> None:
-        if self._connection.vendor == "postgresql":
+        if self._is_postgresql:
             with self._connection.cursor() as cursor:
-                cursor.execute(POSTGRESQL_END_STUCK)
+                cursor.execute(postgresql.END_STUCK)
 
     def _limited(self) -> AbstractContextManager[object]:
-        has_limits = self._connection.vendor == "postgresql"
-        is_needed = has_limits and not self._connection.in_atomic_block
+        is_needed = self._is_postgresql and not self._connection.in_atomic_block
         return self.transaction() if is_needed else nullcontext()
 
+
+_BATCH_SQL: Final = postgresql.BatchSql(TaskRecord._meta.db_table, COLUMNS, "%({})s")
 
 _SAVE_SQL: Final = (
     f"UPDATE {TaskRecord._meta.db_table} "
