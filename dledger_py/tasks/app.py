@@ -1,9 +1,10 @@
 """The `TaskApp`, a worker whose functions can be enqueued like calls."""
 
+import logging
 import re
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
-from datetime import datetime, timedelta, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any, Final, Protocol, overload
 
 from attrs import evolve
@@ -27,6 +28,8 @@ from dledger_py.worker.signatures import (
     name_of,
     names_in_caller,
 )
+
+logger = logging.getLogger(__name__)
 
 ATTEMPTS: Final = 5
 BACKOFF: Final = ("10s", "1m", "10m", "1h")
@@ -189,6 +192,12 @@ class TaskApp(Worker):
         )
         def enqueue(tick: datetime) -> None:
             options = evolve(call._options, idempotency_key=f"{job}-{tick.timestamp():.0f}")
+            if isinstance(options.expires, timedelta):  # A missed tick has used up some of that.
+                left = options.expires - max(timedelta(), datetime.now(UTC) - tick)
+                if left <= timedelta():
+                    logger.warning("%s skips its tick of %s, which has expired", job, tick)
+                    return
+                options = evolve(options, expires=left)
             self.enqueue_many([evolve(call, options=options)])
 
     def running(
@@ -238,6 +247,7 @@ class TaskApp(Worker):
         await topics.declare_early(names)
         sweepers = []
         if self._store.session_table is not None:
+            await self._store.table().wait_reachable()
             sweeper = Sweeper(
                 table=self._store.table(),
                 topics=topics,

@@ -158,7 +158,7 @@ async def _decide(claim: Claim, objection: Exception | None) -> Decision:
         return await decision_of(starting)
     finally:
         if starting.cancel() or starting.exception():  # The job may have been marked as running.
-            claim.postpone(0)
+            claim.withdraw()
 
 
 async def _attempt(attempt: Attempt, claim: Claim, call: Call) -> BaseException | None:

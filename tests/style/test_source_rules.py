@@ -72,6 +72,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/tasks/table/connections.py",
     "dledger_py/tasks/table/sender.py",
     "dledger_py/tasks/table/sweeper.py",
+    "dledger_py/tasks/table/tables.py",
     "dledger_py/tasks/table/writer.py",
     "dledger_py/integrations/django/task_handlers.py",  # A user's value may raise anything.
     "dledger_py/worker/cancellation.py",  # A user's handler may raise anything.

@@ -1,6 +1,7 @@
 """Tests tasks with a table in SQLite. `make suite NAME=tasks` has the faults of a database."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -13,7 +14,9 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from dledger_py.integrations.sqlalchemy import TaskTable
 from dledger_py.tasks import Reject, Status, TaskApp, TaskCancelled, TaskFailed, UnknownJob
+from dledger_py.tasks.table import claims, writer
 from dledger_py.tasks.table.tables import flush_tables
+from tests.polling import block_until
 
 
 @dataclass
@@ -125,6 +128,37 @@ def test_a_result_that_would_change_is_an_error_for_its_reader(shop, rocketmq_wo
 
     with rocketmq_worker(shop.app), pytest.raises(ValueError, match="has succeeded, but"):
         measure.enqueue().result()
+
+
+def test_a_worker_starts_only_with_its_database(tmp_path, rocketmq, rocketmq_worker, caplog):
+    shop = create_shop(create_engine(f"sqlite:///{tmp_path}/late/shop"))
+
+    def repair():
+        block_until(lambda: "waiting for its database" in caplog.text)
+        (tmp_path / "late").mkdir()
+
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(repair)
+        with rocketmq_worker(shop.app):
+            assert (tmp_path / "late").exists()
+
+
+def test_a_worker_that_has_lost_its_database_returns_its_jobs(shop, rocketmq_worker, monkeypatch):
+    def refuse(_work):
+        raise ConnectionError("only this process is cut off")
+
+    monkeypatch.setattr(writer, "OUTAGE_PATIENCE_S", 0)
+    monkeypatch.setattr(claims, "LOCK_PATIENCE_S", 0)
+    job = shop.split.using(delay=60).enqueue("a")
+    with rocketmq_worker(shop.app) as worker:
+        flush_tables()
+        with monkeypatch.context() as outage:
+            outage.setattr(shop.app._store.table().connection, "run", refuse)
+            worker.client.send(
+                shop.split.topic, shop.app._store.read(job.id).as_message(None).encode()
+            )
+            block_until(lambda: worker.statistics().handlers["split"].postponed)
+        assert Text(["a"]) == job.result()
 
 
 def test_a_job_is_found_only_through_its_own_task(shop):

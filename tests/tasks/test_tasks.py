@@ -185,6 +185,16 @@ def test_a_schedule_enqueues_its_call_at_each_tick(app, note, calls, rocketmq, r
     assert ["hourly", *6 * ["often"]] == sorted(calls)
 
 
+@pytest.mark.parametrize(("late_s", "count"), [(30, 1), (90, 0)])
+def test_a_scheduled_job_expires_counting_from_its_tick(app, note, rocketmq, late_s, count):
+    app.schedule(note.using(expires=60).prepare("tick"), every="10m")
+    [ticks] = [handler for handler in app.handlers if handler.kind == "tick"]
+    ticks.function(tick := datetime.now(UTC) - timedelta(seconds=late_s))
+    bodies = [message.json() for message in rocketmq.messages(note.topic)]
+    lifetimes = [datetime.fromisoformat(body["expires_at"]) - tick for body in bodies]
+    assert count * [60] == [lifetime.seconds for lifetime in lifetimes]
+
+
 def test_the_hook_runs_after_the_last_attempt(app, calls, rocketmq, rocketmq_worker):
     @app.task
     def ocr(page: Page, language: str = "en") -> None:

@@ -70,8 +70,13 @@ class Claim:
         )
 
     def postpone(self, delay_s: float) -> Future[None]:
-        """Undo the start, if there was one."""
+        """Let the job wait again, without counting the attempt."""
         return self._end(partial(rules.postpone, claim=self._id, delay_s=delay_s))
+
+    def withdraw(self) -> None:
+        """Undo a start whose outcome is unknown. Soon, that start would be taken over anyway."""
+        rule = partial(rules.postpone, claim=self._id, delay_s=0)
+        self._writer.change(self._job_id, rule, patience_s=rules.ALIVE_S)
 
     def _decide(self, rule: Rule[Verdict]) -> Future[Decision]:
         def with_row(row: Row | None, situation: Situation) -> tuple[Row | None, Decision]:

@@ -14,7 +14,7 @@ from dledger_py.tasks.table.rows import CHANGING_COLUMNS, Row
 SERVER_TIMEOUT_MS: Final = 8_000
 """When the server ends a statement or a silent transaction of ours, which frees its locks."""
 
-_TRANSACTION_NAME: Final = "dledger task table"
+_TRANSACTION_NAME: Final = "dledger_task_table"
 
 TIME_AND_LIMITS: Final = (
     "SELECT extract(epoch FROM clock_timestamp()), "

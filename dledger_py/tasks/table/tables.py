@@ -1,16 +1,24 @@
 """What a process keeps for each database that has the table."""
 
 import atexit
+import logging
 import os
 import time
+from functools import partial
 from typing import Final
+
+import anyio
+import anyio.to_thread
 
 # Exit hooks run in reverse order, and the one that closes the clients must follow `flush_tables`.
 import dledger_py.client.shared  # noqa: F401
+from dledger_py.client.logs import escaping_logger
 from dledger_py.tasks.table.connections import ConnectionPool, LimitedConnection
 from dledger_py.tasks.table.sender import Sender
 from dledger_py.tasks.table.statements import Database
-from dledger_py.tasks.table.writer import Writer
+from dledger_py.tasks.table.writer import OUTAGE_PAUSE_S, Writer
+
+logger = escaping_logger(__name__)
 
 FLUSH_TIMEOUT_S: Final = 3.0
 """How long a process that stops waits for its unsent jobs and its unsaved outcomes."""
@@ -27,6 +35,17 @@ class Table:
         """For an application's calls without a session. Only a change can wait for a lock."""
         self.writer = Writer(self.connection)
         self.sender = Sender(database.name, self.connection, self.writer)
+
+    async def wait_reachable(self) -> None:
+        """Wait until the database responds, so that a worker without it does not become ready."""
+        ping, level = partial(self.connection.run, lambda _: None), logging.WARNING
+        while True:
+            try:
+                return await anyio.to_thread.run_sync(ping, abandon_on_cancel=True)
+            except Exception as error:
+                logger.log(level, "the worker is waiting for its database: %s", error)
+                level = logging.DEBUG
+            await anyio.sleep(OUTAGE_PAUSE_S)
 
     def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> None:
         """Block until the background work that is waiting has been done, or time is up."""

@@ -2,7 +2,8 @@
 
 Invariants:
 
-* A change is repeated until a transaction with it has committed, however long the database is down.
+* Unless its patience is limited, a change is repeated until a transaction with it has committed,
+  however long the database is down.
 * No change waits for another row. A locked row is left for later, and after a failure each change
   is tried in a transaction of its own.
 * A result is reported only after its transaction has committed.
@@ -33,6 +34,9 @@ logger = escaping_logger(__name__)
 BATCH_CHANGES_MAX: Final = 500  # A transaction must end long before its time limit.
 
 OUTAGE_PAUSE_S: Final = 0.5
+
+OUTAGE_PATIENCE_S: Final = 10.0
+"""What an outage adds to a change's patience. Other processes may still reach the database."""
 
 LOCKED_PAUSE_S: Final = 0.005
 FAILED_PAUSE_S: Final = 0.25
@@ -172,7 +176,9 @@ class Writer:
         level, self._log_level = self._log_level, logging.DEBUG
         logger.log(level, "cannot use the table of tasks, and will keep trying: %s", error)
         for change in batch:
-            if is_outage:
+            if is_outage and time.monotonic() >= change.gives_up_at_s + OUTAGE_PATIENCE_S:
+                _resolve(change, RowUnavailable(change.job_id))
+            elif is_outage:
                 self._schedule(change, _next_multiple_s(OUTAGE_PAUSE_S))
             elif change.is_alone and time.monotonic() >= change.gives_up_at_s:
                 _resolve(change, RowUnavailable(change.job_id))
