@@ -42,12 +42,8 @@ class TaskSignature:
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
         self._convert(bound, lambda value, decode: msgspec.Raw(encode_value(value, decode)))
-        encoded = list(bound.args)
-        # The arguments that were passed by name keep it.
-        named = dict(
-            zip(list(self.signature.parameters)[len(args) :], encoded[len(args) :], strict=False)
-        )
-        return encoded[: len(args)], named | bound.kwargs
+        by_name = {**bound.arguments, **bound.kwargs}
+        return list(bound.args[: len(args)]), {name: by_name[name] for name in kwargs}
 
     def decode(self, message: TaskMessage) -> inspect.BoundArguments:
         """Return the arguments of a call, with its defaults. **Raises** TypeError."""

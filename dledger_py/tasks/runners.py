@@ -86,7 +86,7 @@ class JobRunner(ABC):
             _, verdict = await decision_of(claim.expire(body.expires_at, objection))
             if verdict is Verdict.WAIT:
                 return wait_for_row(message)
-            if verdict is not Verdict.FAILED:
+            if verdict is not Verdict.FAILED:  # A later job with its unique key gave it more time.
                 objection = None
         row, verdict = await _decide(claim, objection)
         has_failed = verdict is Verdict.MISSING or (row and row.status == Status.FAILED)

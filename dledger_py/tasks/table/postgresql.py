@@ -1,7 +1,7 @@
 """The SQL for PostgreSQL that is the same with every ORM.
 
 A batch of rows travels as one JSON text, which msgspec and the server convert. An ORM and a driver
-convert each value in Python, which takes most of a worker's time.
+convert each value in Python, which takes a third of a worker's time.
 """
 
 from collections.abc import Collection, Sequence

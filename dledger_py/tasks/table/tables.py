@@ -41,7 +41,8 @@ class Table:
         ping, level = partial(self.connection.run, lambda _: None), logging.WARNING
         while True:
             try:
-                return await anyio.to_thread.run_sync(ping, abandon_on_cancel=True)
+                await anyio.to_thread.run_sync(ping, abandon_on_cancel=True)
+                return
             except Exception as error:
                 logger.log(level, "the worker is waiting for its database: %s", error)
                 level = logging.DEBUG
