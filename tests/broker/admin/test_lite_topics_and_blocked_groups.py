@@ -220,11 +220,11 @@ def test_a_popped_lite_message_holds_the_log_within_a_margin(
 
 async def test_blocked_message_groups_are_listed_counted_and_reported(broker, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MAX", 4)
-    broker.send_keyed("a1 a2 a3 b1 c1")
+    broker.send_keyed("a1 a2 a3 b1 c1 d1")
     broker.pop_keyed(1)
     broker.advance(INVISIBLE_MS)
-    broker.pop_keyed(1)
-    broker.pop_keyed(1)
+    for _ in "abc":  # The broker admits a2, and defers a3.
+        broker.pop_keyed(1)
     events = Events(broker.context)
     survey = LagSurvey(broker.context, events)
 
@@ -233,11 +233,12 @@ async def test_blocked_message_groups_are_listed_counted_and_reported(broker, mo
     await gauges(broker, survey)
     values = await gauges(broker, survey)
 
-    assert (2, 2, 1) == (blocked.count, blocked.waiting_messages, blocked.full_queues)
-    assert [("a", (-1, -2, 0))] == [(row.message_group, row.rank) for row in blocked.groups]
+    assert (3, 1, 1) == (blocked.count, blocked.waiting_messages, blocked.full_queues)
+    assert [("a", (-1, -1, 0))] == [(row.message_group, row.rank) for row in blocked.groups]
     assert ["consumer.look_ahead_filled"] == [event.key for event in events.all()]
-    assert 2 == values["rocketmq_consumer_inflight_messages", "orders", None]
-    assert 3 == values["rocketmq_consumer_ready_messages", "orders", None]
+    assert 3 == values["rocketmq_consumer_inflight_messages", "orders", None]
+    # These are a2 and d1. The deferred messages of a failing key do not count.
+    assert 2 == values["rocketmq_consumer_ready_messages", "orders", None]
     assert 1 == values["dledger_consumer_failing_message_groups", "orders", None]
 
 
