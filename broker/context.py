@@ -44,6 +44,7 @@ from dledger_py.broker.member_keys import ClusterMemberKeys
 from dledger_py.broker.owners import owner_name
 from dledger_py.broker.peers.awaited_groups import AwaitedGroups
 from dledger_py.broker.pop.batch import PopBatch
+from dledger_py.broker.pop.early_leases import EarlyLeases
 from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
@@ -269,7 +270,9 @@ class BrokerContext:
         proposer.verdicts = self.half_messages
         # Producers do not wait for a verdict's response, so their next send must not overtake it.
         proposer.batches.append(self.half_messages)
+        # An early lease must follow its message.
         proposer.batches += (self.put_batch, self.pop_batch, self.offset_commits)
+        proposer.on_round = EarlyLeases(self.ledger, self.put_batch, self.held_pops.polls).offer
 
     def _make_guard(self, keys: ClusterKeys | None) -> Guard:
         return Guard(

@@ -58,6 +58,8 @@ class HeldPull:
     charged_to: str = BROKER
     """The user or consumer group whose share of `HELD_MAX` the pull uses."""
     has_match: Callable[[], bool] | None = None
+    expect_message: Callable[[int], None] | None = None
+    """Notifies a pop that a message is about to be stored in the queue with this id."""
     expired: bool = False
     """Whether the pull has timed out."""
     ended: bool = False
@@ -106,8 +108,11 @@ class LongPolls:
 
     def count(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of pops from a consumer group that are waiting on this queue."""
-        waiters = self._by_queue.get((topic, queue_id), ())
-        return sum(pull.group == group for pull in waiters)
+        return sum(pull.group == group for pull in self.waiters(topic, queue_id))
+
+    def waiters(self, topic: str, queue_id: int) -> Iterable[HeldPull]:
+        """Return the pulls that are waiting on this queue, in order of arrival."""
+        return self._by_queue.get((topic, queue_id), ())
 
     def hold(self, pull: HeldPull) -> None:
         """Suspend the pull until it is woken, times out or is dropped."""

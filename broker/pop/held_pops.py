@@ -141,6 +141,7 @@ class HeldPops:
         deadline_ms: int,
         has_match: Callable[[], bool],
         resume: Callable[[], None],
+        expect_message: Callable[[int], None] | None = None,
     ) -> list[HeldPull]:
         """Suspend a request until a message or retry arrives, or an ordered queue is unblocked.
 
@@ -170,7 +171,8 @@ class HeldPops:
             for wait_topic, wait_queue_id in wait_keys
         ]
         if isinstance(request, PopMessage):
-            retries = held_pulls[1]
+            messages, retries = held_pulls
+            messages.expect_message = expect_message
             retries.has_match = lambda: not self._yields(connection, retries) and has_match()
         for pull in held_pulls:
             self.polls.hold(pull)

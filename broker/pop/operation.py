@@ -20,7 +20,7 @@ See also: docs/internals/pop.md has the full diagram.
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from math import inf
 from typing import Final
 
@@ -45,6 +45,7 @@ from dledger_py.broker.pop.selected import (
     QueueQuery,
     SelectedMessages,
     index_of,
+    located,
     spans_of,
 )
 from dledger_py.broker.pop.selection import PopSelection
@@ -148,8 +149,11 @@ class PopOperation:
             else:
                 self.wait(min(self._search.blocked_ms, default=None))
 
-    def _run_search(self) -> bool:
-        """Search the queues and enter the next state. Return False if there are no messages."""
+    def _run_search(self, expected: QueueQuery | None = None) -> bool:
+        """Search the queues and enter the next state. Return False if there are no messages.
+
+        `expected` is the query for a message that is about to be stored.
+        """
         request = self.request
         if self.broker.new_subscriptions.add(
             request.consumer_group, request.topic, self._on_subscribed
@@ -174,9 +178,12 @@ class PopOperation:
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
             )
+            queries = self._queries()
+            if expected and self._accepts_any_message():  # A filter may have been added.
+                queries = chain(queries, [expected])
             self._search = Search(
                 selection=self.queues.selection,
-                queries=self._queries(),
+                queries=queries,
                 messages_max=max(1, self._allowance),
                 one_queue=bool(self.request.one_queue),
                 changes=self._count_changes(),
@@ -357,7 +364,15 @@ class PopOperation:
                 deadline_ms,
                 self._on_arrival,
                 self._on_wait_ended,
+                self._on_message_expected if self._accepts_any_message() else None,
             )
+
+    def _on_message_expected(self, queue_id: int) -> None:
+        """Try to lease a message in its own round (see `early_leases`), or continue to wait."""
+        if not (self._is_waiting() and self.broker.leadership.leads) or self._consumer_has_left():
+            return
+        if expected := self.queues.query_for_next_message(self.request, queue_id):
+            self._search_while_waiting(expected)
 
     def _on_arrival(self) -> bool:
         """Try to lease new messages without giving up the wait. Return whether the wait is over."""
@@ -374,11 +389,16 @@ class PopOperation:
             return True
         if broker.held_pops.is_known_empty(self.request):
             return False
+        # Only a new wait can have an earlier deadline.
+        return self._search_while_waiting() or bool(self._search.blocked_ms)
+
+    def _search_while_waiting(self, expected: QueueQuery | None = None) -> bool:
+        """Like `_run_search`, but end the wait only if the pop enters another state."""
         held_pulls = self._held_pulls
-        if not self._run_search():
+        if not self._run_search(expected):
             self.state = PopState.WAITING
-            return bool(self._search.blocked_ms)  # Only a new wait can have an earlier deadline.
-        broker.held_pops.release(held_pulls)
+            return False
+        self.broker.held_pops.release(held_pulls)
         return True
 
     def _on_wait_ended(self) -> None:
@@ -452,11 +472,13 @@ class PopOperation:
         self._stamped_ms = stamped_ms
         results: list[PopResponse] = []
         lost_race = False
-        for part, outcome in zip(self._search.parts, outcomes, strict=True):
+        for leased, outcome in zip(self._search.parts, outcomes, strict=True):
             if isinstance(outcome, Reason):
                 lost_race = True
-                self._charge(part, -1)
-            elif part.are_missing:
+                self._charge(leased, -1)
+                continue
+            part = self._locate(leased) if leased.is_early else leased
+            if part.are_missing:
                 # If this acknowledgement is lost, a later pop leases the messages again.
                 ack = PopHandle(*part.group_queue, part.offsets[0], stamped_ms), part.offsets
                 self.broker.pop_batch.ack_all([ack], lambda: None, lambda _error: None)
@@ -477,6 +499,13 @@ class PopOperation:
         else:
             self._lost_races += lost_race
             self._on_resumed()
+
+    def _locate(self, early: SelectedMessages) -> SelectedMessages:
+        """Find the message that an early lease has received, and charge the quotas for its size."""
+        part = located(self.broker.queues, early)
+        self._charge(early, -1)
+        self._charge(part, +1)
+        return part
 
     # --- READING ---------------------------------------------------------------------------------
 
@@ -594,6 +623,10 @@ class PopOperation:
             self._fail(error)
             return False
         return True
+
+    def _accepts_any_message(self) -> bool:
+        is_filtered = self.message_filter is not None or self._group_tags or self._reserved
+        return not (is_filtered or self.request.order)
 
     def _consumer_has_left(self) -> bool:
         consumer, held_pops = self.consumer, self.broker.held_pops

@@ -261,6 +261,14 @@ class PopQueues:
         if not retries_first:
             yield from retries
 
+    def query_for_next_message(self, request: PopMessage, queue_id: int) -> QueueQuery | None:
+        """Return the query for a message that is about to be stored, if the pop may read it."""
+        config = self.broker.state.topics.get(request.topic)
+        if config is None or queue_id >= config.read_queues or names.is_retry_topic(request.topic):
+            return None
+        group_queue = (request.consumer_group, request.topic, queue_id)
+        return self._template(request, None)._replace(group_queue=group_queue, expects_message=True)
+
     def _queries_by_priority(
         self, template: QueueQuery, retries: list[QueueQuery]
     ) -> list[QueueQuery]:

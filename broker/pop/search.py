@@ -119,6 +119,8 @@ class Search:
 
     def _examine(self, query: QueueQuery) -> bool:
         """Add a queue's messages to `parts`, and return whether the response is complete."""
+        if query.expects_message and self.parts:
+            return True
         try:
             part = self._select(query, self.messages_max - self._messages)
         except InFlightLimitReached:

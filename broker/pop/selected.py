@@ -72,6 +72,8 @@ class QueueQuery(NamedTuple):
     """The reserved messages that a keyed pop has found among the admitted ones."""
     fair: bool = False
     """Whether an unordered pop serves the message groups in turn."""
+    expects_message: bool = False
+    """Whether a message is about to be stored, which the pop may lease (see `early_leases`)."""
 
 
 class Span(NamedTuple):
@@ -116,6 +118,8 @@ class SelectedMessages:
     """Whether the lease request is for messages in flight that have been deleted, for example by
     compaction. The broker acknowledges them itself, because they would block the later messages.
     """
+    is_early: bool = False
+    """Whether this is a message that is not stored yet, so that it has no location and no size."""
 
     @property
     def is_fair(self) -> bool:
@@ -176,6 +180,35 @@ def skip_to(query: QueueQuery, first: int, next_offset: int) -> SelectedMessages
     )
     return SelectedMessages(
         group_queue=query.group_queue, origin=query.origin, lease_request=lease_request
+    )
+
+
+def next_message(query: QueueQuery, end: int) -> SelectedMessages:
+    """Return a selection of the next message to be stored in a queue that ends at `end`."""
+    _group, topic, queue_id = query.group_queue
+    lease_request = LeaseRequest(
+        topic=topic, queue_id=queue_id, first_offset=end, next_offset=end + 1, runs=((end, 1),)
+    )
+    return SelectedMessages(
+        group_queue=query.group_queue,
+        origin=query.origin,
+        lease_request=lease_request,
+        count=1,
+        is_early=True,
+    )
+
+
+def located(index: QueueIndex, part: SelectedMessages) -> SelectedMessages:
+    """Look up the message of an early lease that has been applied. Its offset may be in a gap."""
+    spans = spans_of(index, part.group_queue, part.lease_request.runs)
+    return SelectedMessages(
+        group_queue=part.group_queue,
+        origin=part.origin,
+        lease_request=part.lease_request,
+        spans=spans,
+        count=len(spans),
+        size=sum(span.size for span in spans),
+        are_missing=not spans,
     )
 
 

@@ -42,6 +42,7 @@ from dledger_py.broker.pop.selected import (
     Span,
     index_of,
     leading_offsets,
+    next_message,
     pick,
     skip_to,
     spans_of,
@@ -150,10 +151,12 @@ class PopSelection:
         offset, end = self._remaining(query)
         if offset > end:
             return skip_to(query, end, end)
-        if offset == end:
+        if offset == end and not query.expects_message:
             return None
         if self._must_wait_for_proposals(query):
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
+        if offset == end:
+            return next_message(query, end)
         if not query.has_suspects:
             return self._select_next(query, offset, end, limit, bytes_max)
         part = self._select_next(query, offset, end, 1, bytes_max)
@@ -382,7 +385,8 @@ class PopSelection:
     def _remaining(self, query: QueueQuery) -> tuple[int, int]:
         """Return the offset at which the next pop starts, and the end of the queue.
 
-        The offset can be past the end if the queue was re-created.
+        The offset can be past the end if the queue was re-created. The end includes a message that
+        is not stored yet if this group has leased it early.
         """
         broker, group_queue = self.broker, query.group_queue
         _group, topic, queue_id = group_queue
@@ -392,6 +396,8 @@ class PopSelection:
             first, end = broker.queues.bounds(topic, queue_id)
         cursor = self._cursors.get(group_queue)
         if cursor is not None and cursor.proposed:
+            if cursor.proposed[-1].is_early:
+                end = max(end, cursor.next_offset)
             return max(cursor.next_offset, first), end
         if query.keyed and self._is_keyed(query, broker.state.pops.get(group_queue)):
             offset = next_admitted_offset(broker.state, group_queue)

@@ -104,6 +104,8 @@ class Proposer:
     """Calls a function once the other broker groups know this group's topics."""
     report_again: Callable[[Sequence[str]], None] = field(default=_ignore, init=False)
     """Has these topics reported to the other broker groups."""
+    on_round: Callable[[], None] = field(init=False)
+    """Called when a round starts, so that further requests can join the batches."""
     batches: list[Batch] = field(factory=list, init=False)
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
@@ -144,6 +146,7 @@ class Proposer:
         proposals: list[Proposal] = []
         queued, self._queued, self._round = self._queued, [], proposals
         try:
+            self.on_round()
             for entry in queued:
                 self.submit(*entry)
             for batch in filter(_WAITING, self.batches):

@@ -179,6 +179,10 @@ class FakeLedger:
     def state_version(self) -> int:
         return self.entries
 
+    @property
+    def has_pending_proposals(self) -> bool:
+        return bool(self.proposed)
+
     def statistics(self) -> None:
         """Return None, like a ledger that has not started yet."""
 

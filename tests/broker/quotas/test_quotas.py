@@ -11,6 +11,7 @@ from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.quotas import is_throttled
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.codes import ResponseCode as Code
 from dledger_py.remoting.wire.frame import Framer, encode_frame
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
@@ -265,6 +266,17 @@ def test_a_read_that_waits_too_long_gets_flow_control(broker, read):
     assert Code.FLOW_CONTROL == broker.client.answers[-1].code
     advance(broker, 4000)
     assert 1 == len(bodies(broker.ask(read)))
+
+
+def test_a_message_that_is_leased_early_is_charged_with_its_size(broker):
+    limit(broker, "group", GROUP, size=1000)
+    assert broker.ask(pop(poll_time=15_000)) is None
+    broker.put(SendMessage(producer_group="p", topic="orders", queue_id=0), bytes(5000))
+    broker.context.end_iteration()
+    assert 2 == broker.ledger.round_sizes[-1]
+    broker.send(b"next")
+
+    assert broker.ask(pop()) is None
 
 
 def test_concurrent_pops_share_the_quota(broker):
