@@ -21,8 +21,8 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
+from dledger_py.broker.pop.search import BYTES_MAX
 from dledger_py.broker.pop.selected import InFlightLimitReached, SelectedMessages
-from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import (
     Notification,
     NotificationReply,

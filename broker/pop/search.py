@@ -24,10 +24,16 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.setting_aside import pass_leading, set_aside, was_tried
-from dledger_py.broker.store.message_reader import BYTES_MAX, FetchedRecords
+from dledger_py.broker.store.message_reader import FetchedRecords
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_count
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
+
+BYTES_MAX: Final = 1024 * 1024
+"""The size of the records at which a pop's response is complete.
+
+This is more than a pull returns, because each response also costs a replication round.
+"""
 
 LEASE_REQUESTS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.

@@ -111,9 +111,9 @@ def test_pops_in_one_iteration_share_an_entry_and_get_different_messages(harness
     assert 1 == harness.ledger.entries - before
 
 
-def test_a_pop_response_has_the_same_size_limit_as_a_pull(harness) -> None:
-    big = bytes(200_000)
-    harness.send(big, big, b"small", bytes(300_000))
+def test_a_pop_returns_at_most_one_mib_or_one_larger_message(harness) -> None:
+    big = bytes(800_000)
+    harness.send(big, big, b"small", bytes(1_200_000))
 
     assert [1, 2, 1, 0] == [len(harness.pop(queue_id=0).bodies) for _ in range(4)]
 
