@@ -21,8 +21,7 @@ from bench.peers.peer import NODES, RunningCluster, require_tool
 from dledger_py.cluster.ports import PortReservations
 from toolchain.children import ChildFailed, Children, open_children, run_tool, wait_until
 
-VERSION = "2.15.2"
-"""The NATS release. Go 1.26 can build this release, whereas 2.15.4 needs Go 1.27."""
+VERSION = "2.15.4"
 
 MODULE = f"github.com/nats-io/nats-server/v2@v{VERSION}"
 BUILD_TIMEOUT_S = 600.0
@@ -73,7 +72,7 @@ class Nats:
         """Build the server, unless it is already cached."""
         if self._binary.exists():
             return
-        go = require_tool("go", install="install Go, 1.26 or newer")
+        go = require_tool("go", install="install Go, 1.27 or newer")
         self._binary.parent.mkdir(parents=True, exist_ok=True)
         env = {"GOBIN": str(self._binary.parent)}
         try:
