@@ -379,7 +379,11 @@ class Deliveries(Scheduler[Queue]):
         if copies.times_ms:
             self._unapplied[due_range.queue] = move
         payload = encode_move(move, copies.messages)
-        broker.proposer.submit_with_round(payload, self.guarded(complete), self.guarded(failed))
+        proposer = broker.proposer
+        # On an idle leader, several moves overlap instead of waiting for each other's rounds.
+        submit = proposer.submit_with_round if proposer.pacer.is_busy() else proposer.submit
+        submit(payload, self.guarded(complete), self.guarded(failed))
+        proposer.propose_batches()
 
     def _earliest_due_ms(self) -> int:
         """Return the earliest due time in all queues. At least one move must be in flight."""

@@ -349,7 +349,7 @@ class Redelivery(Scheduler[GroupQueue]):
                     )
 
             payload = encode_replacement(ack, broker.now_ms(), messages)
-            broker.proposer.submit(payload, complete, on_error)
+            broker.proposer.submit_with_round(payload, complete, on_error)
 
         index = index_of(broker, topic)
         read = partial(read_spans, broker.reader, spans_of(index, handle.group_queue, ack.runs))

@@ -99,7 +99,7 @@ class IdempotentSends:
         self._waiting[key_hash] = []
         self.broker.put_batch.propose()  # Earlier sends must stay ahead of this one.
         payload = with_idempotent_version(encode_put_messages(now_ms, send.messages))
-        self.broker.proposer.submit(payload, applied, failed)
+        self.broker.proposer.submit_with_round(payload, applied, failed)
 
     def _take_room(self, topic: str, now_ms: int) -> bool:
         """Count a new key, or return False if the topic has used up its share."""

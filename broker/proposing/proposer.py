@@ -1,7 +1,8 @@
 """The proposer, through which the broker adds all its entries to the replicated log.
 
 Frequent operations are collected in batches. When the pacer starts a replication round, each batch
-turns its requests into entries, and all those entries share one append and one sync. Rare
+turns its requests into entries, and all those entries share one append and one sync. Frequent
+operations that need an entry of their own join the round through `submit_with_round`. Rare
 operations, such as an operator's changes, pass a single command to `Proposer.propose`, which does
 not wait for a round.
 
@@ -144,11 +145,10 @@ class Proposer:
 
     def _start_round(self, requests: int) -> None:
         proposals: list[Proposal] = []
-        queued, self._queued, self._round = self._queued, [], proposals
+        self._round = proposals
         try:
+            self.propose_queued()
             self.on_round()
-            for entry in queued:
-                self.submit(*entry)
             for batch in filter(_WAITING, self.batches):
                 batch.propose()
         finally:
@@ -169,6 +169,8 @@ class Proposer:
     def submit(self, payload: bytes, applied: Applied = _ignore, failed: Failed = _ignore) -> None:
         """Propose an encoded command without waiting for batched messages.
 
+        It follows the entries from earlier calls of `submit_with_round`.
+
         Exactly one callback is called later. `applied` receives the state machine's reply, which
         may be `Declined`, once the entry is durable on a quorum and applied. Otherwise `failed`
         receives the error to send to the client.
@@ -180,18 +182,22 @@ class Proposer:
             else:
                 applied(outcome)
 
+        if self._queued:
+            self.propose_queued()
         if self._round is None:
             self._ledger.propose(payload, complete)
         else:
             self._round.append((payload, complete))
 
     def submit_with_round(self, payload: bytes, applied: Applied, failed: Failed) -> None:
-        """Like `submit`, but if the leader is busy, let the entry share the next round."""
-        if self.pacer.is_busy():
-            self._queued.append((payload, applied, failed))
-            self.propose_batches()
-        else:
-            self.submit(payload, applied, failed)
+        """Like `submit`, but let the entry share the next round, as a batched request does."""
+        self._queued.append((payload, applied, failed))
+
+    def propose_queued(self) -> None:
+        """Propose the entries that are waiting for the next round."""
+        queued, self._queued = self._queued, []
+        for entry in queued:
+            self.submit(*entry)
 
     async def commit(self, command: Command) -> Reply:
         """Propose a command for a background task, and return its reply once it is applied.

@@ -525,6 +525,7 @@ class BrokerHarness:
 
     def end_iteration(self) -> None:
         """End the event-loop iteration, then commit and apply its proposals."""
+        self.context.proposer.propose_queued()
         self.halves.propose()
         self.batch.propose()
         if self.commits.waiting:

@@ -22,8 +22,8 @@ def harness(tmp_path) -> PopHarness:
     return harness
 
 
-def fail(harness, handle, attempt, attempts_max, **fields):
-    request = ReportFailure(
+def failure(handle, attempt, attempts_max, **fields):
+    return ReportFailure(
         consumer_group=GROUP,
         topic=handle.real_topic(GROUP, "orders"),
         queue_id=handle.queue_id,
@@ -34,9 +34,25 @@ def fail(harness, handle, attempt, attempts_max, **fields):
         delay_ms=0,
         **fields,
     )
-    response = harness.ask(request)
+
+
+def fail(harness, *arguments, **fields):
+    response = harness.ask(failure(*arguments, **fields))
     harness.advance(1)
     return response
+
+
+def test_dead_letters_share_a_replication_round(harness) -> None:
+    harness.send(*[b"job"] * 3)
+    first, *others = harness.pop().handles
+    fail(harness, first, 1, 1)  # This creates the topic.
+    for handle in others:
+        harness.put(failure(handle, 1, 1))
+    harness.context.end_iteration()
+    harness.ledger.complete()
+
+    assert [3] == harness.ledger.round_sizes
+    assert 4 == harness.queues.next_offset(DEAD_LETTERS, 0)
 
 
 @pytest.mark.parametrize(

@@ -98,6 +98,7 @@ def test_a_re_created_topic_has_no_keys(harness):
 def test_simultaneous_sends_share_the_outcome_of_the_first(harness, is_stored):
     for name in ("U1", "U2", "U3"):
         harness.put(request("k", name), b"x", code=ONCE)
+    harness.context.end_iteration()
     if is_stored:
         harness.ledger.complete()
     else:
@@ -109,6 +110,17 @@ def test_simultaneous_sends_share_the_outcome_of_the_first(harness, is_stored):
     assert [(0, "U1") if is_stored else (ResponseCode.SYSTEM_ERROR, None)] * 3 == outcomes
     assert ("U1" if is_stored else "U4") == stored_id(harness, "k", "U4")
     assert 1 == harness.machine.queues.next_offset("orders", 0)
+
+
+def test_sends_with_different_keys_share_a_round_and_keep_their_order(harness):
+    for name in ("U1", "U2", "U3"):
+        harness.put(request(f"key of {name}", name), b"x", code=ONCE)
+    harness.put(SendMessage(producer_group="p", topic="orders", queue_id=0), b"without a key")
+    harness.context.end_iteration()
+    harness.ledger.complete()
+
+    assert [4] == harness.ledger.round_sizes
+    assert [*"0123"] == [frame.fields["queueOffset"] for frame in harness.client.answers[-4:]]
 
 
 def test_a_topic_that_fills_the_table_is_the_only_one_that_is_rejected(harness, monkeypatch):

@@ -140,18 +140,20 @@ async def test_slow_rounds_overlap_up_to_a_limit(harness) -> None:
     assert ROUNDS_IN_FLIGHT_MAX + 3 == len(harness.client.answers)
 
 
-async def test_a_move_shares_the_next_round_only_if_the_leader_is_busy(harness) -> None:
-    def submit() -> None:
+async def test_separate_entries_share_a_round(harness) -> None:
+    for _ in range(3):
         harness.context.proposer.submit_with_round(encode_put_messages(0, []), print, print)
-
-    submit()
-    assert (1, []) == (len(harness.ledger.proposed), harness.ledger.round_sizes)
     harness.arrive(1)
-    harness.arrive(1)
-    submit()
-    harness.complete()
 
-    assert [1, 2] == harness.ledger.round_sizes
+    assert [4] == harness.ledger.round_sizes
+
+
+async def test_an_entry_does_not_overtake_one_that_waits_for_a_round(harness) -> None:
+    first, second = encode_put_messages(1, []), encode_put_messages(2, [])
+    harness.context.proposer.submit_with_round(first, print, print)
+    harness.context.proposer.submit(second)
+
+    assert [first, second] == [payload for payload, _complete in harness.ledger.proposed]
 
 
 async def test_a_handover_does_not_leave_requests_in_a_batch(harness) -> None:
