@@ -518,10 +518,14 @@ class _ClientContext:
             stack.callback(self._thread.end)
             client = stack.enter_context(self._thread.open(self._client_context))
             blocking, producer = Client(self._thread, client), client._producer
-            has_plain_sockets = client._services.pool.tls is None and not is_patched_by_gevent()
-            if has_plain_sockets and type(producer) is Producer:  # It has no traces or metrics.
+            # The other senders record traces or metrics.
+            if type(producer) is Producer and not is_patched_by_gevent():
                 blocking._direct = DirectSender(
-                    self._thread, producer, client._admission, client._ids
+                    self._thread,
+                    producer,
+                    client._admission,
+                    client._ids,
+                    client._services.pool.tls,
                 )
                 stack.callback(blocking._direct.close)
             self._stack = stack.pop_all()

@@ -5,6 +5,7 @@ of handlers keyed by request code, and records the requests for the test to insp
 """
 
 import math
+import ssl
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ from functools import wraps
 import anyio
 import pytest
 from anyio.abc import SocketStream, TaskStatus
+from anyio.streams.tls import TLSStream
 
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
@@ -64,6 +66,8 @@ class FakeServer:
         """How each connection ended: BrokenResourceError for a reset, EndOfStream for a clean
         close.
         """
+        self.tls: ssl.SSLContext | None = None
+        """The context for the connections that are accepted from now on."""
         self.port = 0
         self._reserved = PortReservations()  # No other test may get the port of a stopped server.
         weakref.finalize(self, self._reserved.close)
@@ -101,6 +105,14 @@ class FakeServer:
             await listener.serve(self._serve)
 
     async def _serve(self, stream: SocketStream) -> None:
+        if self.tls is not None:
+            try:
+                stream = await TLSStream.wrap(
+                    stream, ssl_context=self.tls, standard_compatible=False
+                )
+            except ssl.SSLError, anyio.EndOfStream, anyio.BrokenResourceError:
+                await anyio.aclose_forcefully(stream)
+                return
         peer = Peer(stream)
         self.peers.append(peer)
         framer = Framer()

@@ -53,6 +53,11 @@ class EncodedSend:
     has_priority: bool = False
     """Whether the caller passed `priority=`. A forwarded message may merely have the property."""
 
+    @property
+    def has_group(self) -> bool:
+        """Whether the message has a message group or a lite topic."""
+        return self.key is not None and self.is_ordered
+
     def property_texts(self) -> list[str]:
         """Return the encoded properties of each message."""
         if self.code == RequestCode.SEND_BATCH_MESSAGE:

@@ -10,14 +10,18 @@ Invariants:
   unless they are pipelined together.
 * A batch that may have been stored is repeated only unchanged, so the broker can deduplicate it.
   No other attempt starts after the timeout of any of its messages.
+* A thread that sends without the event loop has a `Claim`, and counts as the request in flight.
+  It publishes the claim before it looks for a backlog, and the loop does the opposite, so at least
+  one of them notices the other. Whichever removes the claim decides who passes on the turn.
 
 See also: `merged_sends` builds the batches.
 """
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import anyio
 from attrs import define, field
@@ -104,6 +108,17 @@ class _Backlog:
     """The advice for a send that times out while it waits."""
     pipelined_until: float = -inf
     """When to try a batch again, if the brokers have turned out not to support one."""
+    claimed_until: float = inf
+    """When the turn of a thread ends, even if a signal has kept it from releasing its claim."""
+
+    async def lead(self, sending: Awaitable[Stored], attempts: Attempts, deadline: float) -> Stored:
+        """Wait for the first send, whose timeout the waiting sends may share."""
+        try:
+            return await sending
+        except (SendRefused, SendUncertain) as error:
+            if error.retryable:
+                self.give_up(attempts, deadline)
+            raise
 
     def next_batch(self) -> list[_Send]:
         """Return the unfinished sends that share the next request."""
@@ -143,6 +158,15 @@ class _Backlog:
             send.finish(ClientClosed() if send.request is None else SendUncertain(*message))
 
 
+class Claim(NamedTuple):
+    """A thread's request for the turn of a message group."""
+
+    key: _Key
+    timeout_s: float
+    backlog: _Backlog
+    """The backlog that the event loop adopts if another send arrives meanwhile."""
+
+
 class KeyOrder:
     """Decides when each send of a message group starts. *send_now* does the sending."""
 
@@ -157,28 +181,51 @@ class KeyOrder:
         self._now = self._backend.clock()
         self._backlogs: dict[_Key, _Backlog] = {}
         """The backlog of each key that has a request in flight."""
+        self._claims: dict[_Key, Claim] = {}
+        """The claim that no send in the event loop has met yet, if there is one."""
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> Stored:
         """Send a message after the earlier ones of its message group."""
-        if merged_sends.is_deferred(encoded):
+        if (key := _key_of(encoded)) is None:
             return await self._send_now(encoded, timeout_s, Attempts())
-        key = encoded.topic, encoded.key, encoded.broker, encoded.queue_id
         if key in self._backlogs:
             return await self._wait(key, encoded, timeout_s)
         attempts = Attempts()
         deadline = self._now() + timeout_s
         backlog = self._backlogs[key] = _Backlog(deadline)
+        if (claim := self._claims.pop(key, None)) is not None:
+            backlog = self._backlogs[key] = claim.backlog
+            backlog.latest_deadline = backlog.claimed_until = self._now() + claim.timeout_s
+            return await self._wait(key, encoded, timeout_s)
         try:
-            return await self._send_now(encoded, timeout_s, attempts)
-        except (SendRefused, SendUncertain) as error:
-            if error.retryable:
-                backlog.give_up(attempts, deadline)
-            raise
+            sending = self._send_now(encoded, timeout_s, attempts)
+            return await backlog.lead(sending, attempts, deadline)
         finally:
-            if backlog.turn is None or self._pool.is_closing:
-                self._end(key, backlog)
-            else:
-                backlog.turn.set()
+            self._pass_turn(key, backlog)
+
+    def claim_for(self, encoded: EncodedSend, timeout_s: float) -> Claim | None:
+        """Return a new claim for a thread's send, or None if the send does not take turns."""
+        key = _key_of(encoded)
+        return None if key is None else Claim(key, timeout_s, _Backlog(inf))
+
+    def try_acquire(self, claim: Claim) -> bool:
+        """Check whether the thread may send. Either way, it must `release` the claim.
+
+        One thread at a time may have a claim.
+        """
+        self._claims[claim.key] = claim
+        return claim.key not in self._backlogs
+
+    def release(self, claim: Claim, call_in_loop: Callable[[Callable[[], None]], None]) -> None:
+        """End a thread's turn. This involves the event loop only if a send is waiting there."""
+        if self._claims.pop(claim.key, None) is None:
+            call_in_loop(partial(self._pass_turn, claim.key, claim.backlog))
+
+    def _pass_turn(self, key: _Key, backlog: _Backlog) -> None:
+        if backlog.turn is None or self._pool.is_closing:
+            self._end(key, backlog)
+        else:
+            backlog.turn.set()
 
     async def _wait(self, key: _Key, encoded: EncodedSend, timeout_s: float) -> Stored:
         backlog, now = self._backlogs[key], self._now()
@@ -219,7 +266,8 @@ class KeyOrder:
     async def _drain(self, key: _Key, backlog: _Backlog) -> None:
         assert backlog.turn is not None
         try:
-            await backlog.turn.wait()
+            with anyio.CancelScope(deadline=backlog.claimed_until):
+                await backlog.turn.wait()
             while batch := backlog.next_batch():
                 if self._now() < backlog.pipelined_until:
                     await self._pipeline(backlog, deque(batch))
@@ -284,6 +332,12 @@ class KeyOrder:
                 responses = merged_sends.split_response(frame, [send.messages for send in batch])
                 for send, response in zip(batch, responses, strict=True):
                     send.finish((response, queue))
+
+
+def _key_of(encoded: EncodedSend) -> _Key | None:
+    if not encoded.has_group or merged_sends.is_deferred(encoded):
+        return None
+    return encoded.topic, encoded.key, encoded.broker, encoded.queue_id
 
 
 def _unfinished(sends: Iterable[_Send]) -> list[_Send]:

@@ -50,7 +50,7 @@ from dledger_py.client.produce.apache_features import (
 )
 from dledger_py.client.produce.attempts import Attempts
 from dledger_py.client.produce.encoded_send import EncodedSend, extend_recall_handle
-from dledger_py.client.produce.key_order import KeyOrder, Stored
+from dledger_py.client.produce.key_order import Claim, KeyOrder, Stored
 from dledger_py.client.produce.one_way import ConfirmedKinds
 from dledger_py.client.produce.send_heads import SendHeads
 from dledger_py.client.queues import Queue
@@ -123,7 +123,9 @@ class Producer:
         self._refreshed_at: dict[str, float] = {}
         self._features = FeatureAdapter()
         self._confirmed = ConfirmedKinds()
-        self._order = KeyOrder(pool, self._send_now)
+        self.order = KeyOrder(pool, self._send_now)
+        self._one_way_topics: set[str] = set()
+        """The topics whose ordered sends may follow a one-way message on a shared connection."""
         self._avoid_until: dict[str, float] = {}
         """Until when to prefer other broker groups, keyed by the address of a failed leader.
 
@@ -132,22 +134,22 @@ class Producer:
 
     def send(self, encoded: EncodedSend, timeout_s: float) -> Coroutine[Any, Any, Stored]:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
-        if encoded.key is not None and encoded.is_ordered:
-            return self._order.send(encoded, timeout_s)
+        if encoded.has_group:
+            return self.order.send(encoded, timeout_s)
         return self._send_now(encoded, timeout_s, Attempts())
 
     def healthy_target(self, encoded: EncodedSend) -> tuple[TopicRoute, Queue, Connection] | None:
-        """Choose where an unordered send goes, unless anything is unusual. This is thread-safe."""
+        """Choose where a send goes, unless anything is unusual. This method is thread-safe."""
         pool, route = self._pool, self._routes.get_cached(encoded.topic)
-        has_order = encoded.queue_id is not None or (encoded.key is not None and encoded.is_ordered)
         is_troubled = self._members.has_failures or self._avoid_until or pool.has_met_apache
-        if route is None or route.inherited or has_order or is_troubled or pool.watch:
+        if route is None or route.inherited or is_troubled or pool.watch:
             return None
-        if (
-            route.is_compacted
-            or route.is_fifo
-            or (encoded.has_priority and topic_rules.ignores_priority(route))
-        ):
+        if encoded.has_group or encoded.queue_id is not None:
+            if encoded.topic in self._one_way_topics:
+                return None
+        elif route.is_compacted or route.is_fifo:
+            return None
+        if encoded.has_priority and topic_rules.ignores_priority(route):
             return None
         leaders = {
             name: pool.get_if_open(group.leader or "") for name, group in route.groups.items()
@@ -164,6 +166,7 @@ class Producer:
         route: TopicRoute,
         queue: Queue,
         outcome: Frame | ClientError,
+        claim: Claim | None,
         timeout_s: float,
     ) -> Stored:
         """Continue a send whose first attempt, at a `healthy_target`, has failed."""
@@ -180,7 +183,8 @@ class Producer:
                 shared.abort(partial(ConnectionLost, str(outcome)))
         if attempts.failures:  # A refusal is not recorded, because the next attempt meets it again.
             await self._pause(encoded.topic, route, attempts, deadline)
-        return await self._send_now(encoded, deadline - self._now(), attempts)
+        sending = self._send_now(encoded, deadline - self._now(), attempts)
+        return await (sending if claim is None else claim.backlog.lead(sending, attempts, deadline))
 
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s
@@ -221,6 +225,7 @@ class Producer:
         """Send a one-way message, which has no response, unless `one_way` asks for one."""
         deadline = self._now() + timeout_s
         attempts = Attempts()
+        self._one_way_topics.add(encoded.topic)
         is_confirmed = self._confirmed.covers(encoded, self._now())
         if not is_confirmed and await self._send_with_response(encoded, timeout_s / 2):
             return

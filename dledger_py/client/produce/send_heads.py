@@ -4,8 +4,6 @@ Requests are rendered from a per-queue template, because building and encoding a
 every message costs three times as much.
 """
 
-import hmac
-from binascii import b2a_base64
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -19,7 +17,7 @@ from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPI
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import request_renderer
-from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE
+from dledger_py.remoting.wire.signatures import ACCESS_KEY, SIGNATURE, sign
 
 _render = msgspec.json.encode
 _decode_json_string = msgspec.json.Decoder(str).decode
@@ -85,14 +83,12 @@ class _SendSigner:
         values = {name: value.replace("%", "%%") for name, value in fields.items()}
         values |= {"g": "%d", "i": "%s"}
         self._values = "".join(values[name] for name in sorted(values))
-        self._keyed_hmac = hmac.new(credentials.secret_key.encode(), digestmod="sha1")
+        self._secret = credentials.secret_key.encode()
         auth_fields = msgspec.json.encode({ACCESS_KEY: values[ACCESS_KEY], SIGNATURE: "%b"})
         self._render = request_renderer(code, flag, template[:-1] + b"," + auth_fields[1:])
 
     def head(self, body: bytes, born_ms: int, properties: bytes, opaque: int) -> bytes:
         """Return the encoded frame without its body. *properties* is a JSON string."""
-        mac = self._keyed_hmac.copy()
-        mac.update((self._values % (born_ms, _decode_json_string(properties))).encode())
-        mac.update(body)
-        signature = b2a_base64(mac.digest(), newline=False)
+        values = self._values % (born_ms, _decode_json_string(properties))
+        signature = sign(self._secret, values, body)
         return self._render(len(body), born_ms, properties, signature, opaque)

@@ -35,7 +35,7 @@ def lowest_level(encoded: EncodedSend, queues: tuple[Queue, ...]) -> tuple[Queue
 
     The broker moves a message that has a priority to its level.
     """
-    if encoded.key is not None and encoded.is_ordered:
+    if encoded.has_group:
         return queues
     return tuple(queue for queue in queues if queue.queue_id == 0)
 
@@ -48,8 +48,7 @@ def place_by_key(encoded: EncodedSend, route: TopicRoute) -> None:
 
     **Raises** SendRefused if the keys of a batch belong to different queues.
     """
-    has_group = encoded.key is not None and encoded.is_ordered
-    if has_group or encoded.queue_id is not None or not route.key_queues:
+    if encoded.has_group or encoded.queue_id is not None or not route.key_queues:
         return
     if not route.is_compacted:
         encoded.key, encoded.is_ordered = "", True

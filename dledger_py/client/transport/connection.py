@@ -372,9 +372,13 @@ class Connection:
         due = self._now() + SILENCE_TIMEOUT_S
         calls = self._pending.values()  # A shorter timeout does not abort the connection.
         if not any(call.sent_at + SILENCE_TIMEOUT_S <= call.due <= due for call in calls):
-            request, opaque = GetFeatureLevel(), self.next_opaque()
-            data = encode_request(request.code, opaque, self._fields(request, b""))
+            data = self.encode_probe(opaque := self.next_opaque())
             self.try_start(opaque, data, SILENCE_TIMEOUT_S, pending_call.Unawaited())
+
+    def encode_probe(self, opaque: int) -> bytes:
+        """Return a harmless request. This method is thread-safe."""
+        request = GetFeatureLevel()
+        return encode_request(request.code, opaque, self._fields(request, b""))
 
     def extend_if_apache(self, opaque: int, timeout_s: float) -> None:
         """Allow the call *timeout_s* from now if the server turns out to be one of Apache's."""

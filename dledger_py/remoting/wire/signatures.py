@@ -24,12 +24,17 @@ def compute_signature(
 ) -> str:
     """Return the signature of a request. `fields` must include `ACCESS_KEY`."""
     values = "".join([fields[name] for name in sorted(fields) if name not in unsigned])
+    return sign(secret, values, body).decode()
+
+
+def sign(secret: bytes, values: str, body: bytes) -> bytes:
+    """Return the signature of a request whose field values have been sorted and joined."""
     inner, outer = hmac_states(secret)
     inner, outer = inner.copy(), outer.copy()
     inner.update(values.encode())
     inner.update(body)
     outer.update(inner.digest())
-    return b2a_base64(outer.digest(), newline=False).decode()
+    return b2a_base64(outer.digest(), newline=False)
 
 
 @lru_cache(maxsize=_SECRETS_MAX)
