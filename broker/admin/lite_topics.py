@@ -34,7 +34,8 @@ from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands import lite_admin as wire
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.lite import lite_name_error, lite_queue_name
+from dledger_py.remoting.commands.lite import lite_queue_name
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.commands.statistics import QueueOffsets, QueueProgress
 from dledger_py.remoting.router import RequestContext, Response, handles
 

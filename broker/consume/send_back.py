@@ -44,7 +44,8 @@ from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import find_record
 from dledger_py.broker.table_places import table_place
-from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND, SendBack
+from dledger_py.remoting.commands.remarks import MESSAGE_NOT_FOUND
+from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.consumed_topics import failed_pops
 from dledger_py.remoting.retry_policies import retry_level
 from dledger_py.remoting.router import (

@@ -27,8 +27,8 @@ from dledger_py.remoting.commands.lite import (
     SubscriptionAction,
     SubscriptionChange,
     SubscriptionChanges,
-    lite_name_error,
 )
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.commands.pop import NUMBER_MAX
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 

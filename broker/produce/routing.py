@@ -11,7 +11,7 @@ from dledger_py.broker.errors import IllegalMessage, TooManyLiteTopics
 from dledger_py.broker.produce.message_types import LITE, message_type, topic_type
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
-from dledger_py.remoting.commands.lite import lite_name_error
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.wire import properties as props
 
 ROUTING_PROPERTIES: Final = (props.PRIORITY, props.LITE_TOPIC)

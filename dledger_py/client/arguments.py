@@ -6,16 +6,28 @@ filters, and `produce` checks the arguments of a send.
 
 from datetime import datetime
 from math import inf, isnan
-from typing import Final
+from typing import Final, Literal
 
-from dledger_py.client.subscriptions import From, checked_group, checked_position
+from dledger_py.client.messages import checked_name
 from dledger_py.remoting.commands.system_groups import is_system_group
 
 INT32_MAX: Final = 2**31 - 1
 OFFSET_MAX: Final = 2**63 - 1
 
+PREFETCH_BYTES_MAX: Final = 32 * 1024 * 1024
+"""A consumer's default limit. It holds 1,000 messages of 1 kB for each of 16 queues."""
+
 CLOCK_MARGIN_S: Final = 60.0
 """How far two clocks may differ without affecting where a consumer starts."""
+
+GROUP_CHARACTERS_MAX = 120
+"""The maximum length of a group name.
+
+With a longer name, clients in other languages could not read the group's retry topic.
+"""
+
+From = Literal["last", "first"] | datetime
+"""Where a consumer group starts reading a queue that has no committed offset."""
 
 
 def checked_integer(name: str, value: int, lowest: int, highest: int = INT32_MAX) -> int:
@@ -58,6 +70,30 @@ def checked_flag(name: str, value: bool) -> bool:
     if value not in (True, False):
         raise TypeError(f"{name} must be True or False, not {value!r}")
     return value
+
+
+def checked_group(group: str) -> str:
+    """Return *group*, or raise ValueError or TypeError if it is not a valid group name."""
+    checked_name("group", group)
+    if len(group) > GROUP_CHARACTERS_MAX:
+        raise ValueError(
+            f"group name {group!r} is too long; use at most {GROUP_CHARACTERS_MAX} characters"
+        )
+    return group
+
+
+def checked_position(position: From) -> From:
+    """Return *position*, or raise ValueError if it is not a valid start position."""
+    if isinstance(position, datetime):
+        if position.tzinfo is None:
+            raise ValueError(
+                f"the time {position} has no time zone; use .astimezone() or datetime.now(UTC)"
+            )
+    elif position not in ("last", "first"):
+        raise ValueError(
+            f"the start position must be 'last', 'first' or a datetime, not {position!r}"
+        )
+    return position
 
 
 def checked_consumer_group(group: str) -> str:

@@ -11,23 +11,24 @@ docs/reference/client.md for the guarantees.
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from datetime import datetime, timedelta
+from functools import cached_property
 from typing import Literal
 
 import anyio
 
+from dledger_py.client import on_demand
 from dledger_py.client.arguments import (
+    PREFETCH_BYTES_MAX,
+    From,
     checked_consumer_group,
     checked_flag,
+    checked_group,
     checked_integer,
     checked_offset,
     checked_past,
     checked_timeout,
 )
 from dledger_py.client.bodies import NO_JSON
-from dledger_py.client.consent import check_reset, check_topic_type
-from dledger_py.client.consume.assignment import Services
-from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
-from dledger_py.client.consumer import UNLIMITED_RETRIES, Consumer, open_consumer
 from dledger_py.client.deadlines import within
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
@@ -43,10 +44,6 @@ from dledger_py.client.messages import (
     checked_topic,
     timeout_or_default,
 )
-from dledger_py.client.pop.consumer import PopConsumer, open_pop_consumer
-from dledger_py.client.pop.lite_consumer import LiteConsumer, open_lite_consumer
-from dledger_py.client.pop.lite_subscriptions import checked_names
-from dledger_py.client.pop.options import OrderBy, pop_options
 from dledger_py.client.produce.admission import Admission, Destination
 from dledger_py.client.produce.encoded_send import (
     EncodedSend,
@@ -55,36 +52,12 @@ from dledger_py.client.produce.encoded_send import (
     parse_receipt,
 )
 from dledger_py.client.produce.producer import Producer, Sender
-from dledger_py.client.produce.recall import recall
-from dledger_py.client.produce.request_reply import Replier, Requests
-from dledger_py.client.produce.topic_creation import MessageType, create_topic, ensure_topic
 from dledger_py.client.produce.unique_ids import UniqueIds
-from dledger_py.client.pull import (
-    Puller,
-    PullResult,
-    committed_offset,
-    offset_at,
-    pull_timeout_s,
-    search_offset,
-)
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import (
-    ConsumeOptions,
-    From,
-    Selection,
-    check_ordered,
-    checked_group,
-    parse_subscriptions,
-)
-from dledger_py.client.telemetry.message_trace import PRODUCER_GROUP as TRACE_GROUP
-from dledger_py.client.telemetry.message_trace import TracedProducer, Tracer
-from dledger_py.client.telemetry.metrics import ClientMetrics, MeasuredSender
-from dledger_py.client.transactions import Check, Transaction, TransactionProducer
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.stable_addresses import StableConnections
 from dledger_py.client.transport.tasks import Starter
@@ -115,53 +88,86 @@ class Client:
         client_id: str,
         address: str,
         producer_group: str,
-        check: Check | None,
+        check: on_demand.transactions.Check | None,
         trace: bool,
         timeout_s: float,
         environment: ClientEnvironment,
-        metrics: ClientMetrics | None = None,
+        metrics: on_demand.metrics.ClientMetrics | None = None,
     ) -> None:
-        members = MemberChooser()
-        requester = self._requester = QueueRequester(pool, routes, members)
         self.client_id = client_id
+        self._tasks, self._pool, self._routes = tasks, pool, routes
+        self._members = MemberChooser()
+        self._producer_group, self._check = producer_group, check
         self._timeout_s = timeout_s
         self._now_s = environment.now_s
         self._ids = UniqueIds(address, environment)
-        self._tracer: Tracer | None = None
-        transport = (pool, routes, members)
+        self._tracer: on_demand.message_trace.Tracer | None = None
+        transport = (pool, routes, self._members)
         if trace:
-            untraced_producer = Producer(*transport, TRACE_GROUP, self._now_s)
-            self._tracer = Tracer(untraced_producer, producer_group, self._ids.make, self._now_s)
+            tracing = on_demand.message_trace
+            untraced_producer = Producer(*transport, tracing.PRODUCER_GROUP, self._now_s)
+            self._tracer = tracing.Tracer(
+                untraced_producer, producer_group, self._ids.make, self._now_s
+            )
             tasks.start_soon(self._tracer.run, name="message trace")
-            traced_producer = TracedProducer(*transport, producer_group, self._now_s)
+            traced_producer = tracing.TracedProducer(*transport, producer_group, self._now_s)
             traced_producer.tracer = self._tracer
             self._producer: Sender = traced_producer
         else:
             self._producer = Producer(*transport, producer_group, self._now_s)
         self._metrics = metrics
         if metrics is not None:
-            self._producer = MeasuredSender(self._producer, metrics)
+            self._producer = on_demand.metrics.MeasuredSender(self._producer, metrics)
         self._admission = Admission(routes, self._ids.make, timeout_s, metrics)
-        self._puller = Puller(routes, requester)
         self._membership = Heartbeats(pool, routes, client_id, producer_group)
         self._stable_connections = StableConnections(tasks, pool, routes, self._membership)
-        replier = Replier(routes, requester, producer_group, self._ids.make, self._now_s)
-        self._services = Services(
-            pool, routes, requester, self._membership, replier, timeout_s, self._tracer, tasks
+        if check is not None:
+            _ = self._transactions  # It has state, so two threads must not race to create it.
+            self._membership.accept_checks()
+
+    # A send needs none of the following parts, so each is created and imported on first use.
+
+    @cached_property
+    def _requester(self) -> on_demand.queue_requests.QueueRequester:
+        return on_demand.queue_requests.QueueRequester(self._pool, self._routes, self._members)
+
+    @cached_property
+    def _puller(self) -> on_demand.pull.Puller:
+        return on_demand.pull.Puller(self._routes, self._requester)
+
+    @cached_property
+    def _requests(self) -> on_demand.request_reply.Requests:
+        return on_demand.request_reply.Requests(self._routes, self._membership)
+
+    @cached_property
+    def _services(self) -> on_demand.services.Services:
+        routes, requester = self._routes, self._requester
+        replier = on_demand.request_reply.Replier(
+            routes, requester, self._producer_group, self._ids.make, self._now_s
         )
-        self._requests = Requests(routes, self._membership)
-        self._transactions = TransactionProducer(
-            tasks,
+        return on_demand.services.Services(
+            self._pool,
+            routes,
+            requester,
+            self._membership,
+            replier,
+            self._timeout_s,
+            self._tracer,
+            self._tasks,
+        )
+
+    @cached_property
+    def _transactions(self) -> on_demand.transactions.TransactionProducer:
+        return on_demand.transactions.TransactionProducer(
+            self._tasks,
             self._producer,
             self._admission,
-            timeout_s,
-            requester,
-            producer_group,
-            check,
+            self._timeout_s,
+            self._requester,
+            self._producer_group,
+            self._check,
             self._tracer,
         )
-        if check is not None:
-            self._membership.accept_checks()
 
     async def _close_trace(self) -> None:
         """Send the remaining trace records."""
@@ -178,11 +184,13 @@ class Client:
                     frame.fields.get("consumerGroup", ""), frame.fields.get("liteTopic", "")
                 )
             case RequestCode.RESET_CONSUMER_CLIENT_OFFSET:
-                self._membership.handle_reset(frame)
+                on_demand.broker_requests.handle_reset(self._membership, frame)
             case RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT:
-                self._membership.handle_status(connection, frame)
+                on_demand.broker_requests.handle_status(self._membership, connection, frame)
             case RequestCode.GET_CONSUMER_RUNNING_INFO:
-                self._membership.handle_running_info(connection, frame)
+                on_demand.broker_requests.handle_running_info(
+                    self._membership, connection, frame, self._now_s()
+                )
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
@@ -288,10 +296,14 @@ class Client:
         **Raises** ResponseError with code 604 if the message was already delivered, and ValueError
         if it was sent without a delay or the text is not a recall handle.
         """
-        await recall(receipt, self._services, self._timeout_s)
+        await on_demand.recall.recall(receipt, self._services, self._timeout_s)
 
     async def create_topic(
-        self, topic: str, *, queues: int = 4, message_type: MessageType | None = None
+        self,
+        topic: str,
+        *,
+        queues: int = 4,
+        message_type: on_demand.topic_creation.MessageType | None = None,
     ) -> None:
         """Create a topic on every broker group, unless it exists, and wait for its route.
 
@@ -303,12 +315,19 @@ class Client:
         exist on the other broker groups. Raises ValueError if the topic exists with another type
         than *message_type*.
         """
-        await create_topic(self._services, checked_topic(topic), queues, message_type)
+        await on_demand.topic_creation.create_topic(
+            self._services, checked_topic(topic), queues, message_type
+        )
         if message_type is not None:
-            await check_topic_type(self._services, topic, message_type)
+            await on_demand.consent.check_topic_type(self._services, topic, message_type)
 
     async def ensure_topic(
-        self, topic: str, *, queues: int, message_type: MessageType, force: bool = False
+        self,
+        topic: str,
+        *,
+        queues: int,
+        message_type: on_demand.topic_creation.MessageType,
+        force: bool = False,
     ) -> None:
         """Create *topic*, or give it the type *message_type* and at least *queues* queues.
 
@@ -321,7 +340,7 @@ class Client:
             raise TypeError("ensure_topic() needs a message_type, such as 'NORMAL'")
         checked_flag("force", force)
         with within(self._timeout_s, "ensure_topic()"):
-            await ensure_topic(
+            await on_demand.topic_creation.ensure_topic(
                 self._services, checked_topic(topic), queues, message_type, force=force
             )
 
@@ -490,7 +509,7 @@ class Client:
         delay: float | timedelta | datetime | None = None,
         compression: Compression | None = None,
         timeout_s: float | None = None,
-    ) -> AbstractAsyncContextManager[Transaction]:
+    ) -> AbstractAsyncContextManager[on_demand.transactions.Transaction]:
         """Return a context manager that ties a message to a local transaction in its block.
 
         On entry, the broker stores a *half message*, which consumers cannot see, and the block
@@ -533,7 +552,7 @@ class Client:
     def consumer(
         self,
         group: str,
-        subscriptions: Mapping[str, Selection] | Sequence[str] | str,
+        subscriptions: Mapping[str, on_demand.subscriptions.Selection] | Sequence[str] | str,
         *,
         concurrency: int = 16,
         from_: From | None = None,
@@ -541,7 +560,7 @@ class Client:
         broadcast: bool = False,
         max_reconsume_times: int | Literal["default"] | None = "default",
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
-    ) -> AbstractAsyncContextManager[Consumer]:
+    ) -> AbstractAsyncContextManager[on_demand.consumer.Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`.
 
         The consumer reads the queues that are assigned to it, and leaves the group when the block
@@ -576,9 +595,9 @@ class Client:
         this client already has a consumer in *group*, and ConsumerFailed for an invalid SQL filter.
         """
         checked_consumer_group(group)
-        check_ordered(ordered)
+        on_demand.subscriptions.check_ordered(ordered)
         if max_reconsume_times is None:
-            max_reconsume_times = UNLIMITED_RETRIES
+            max_reconsume_times = on_demand.consumer.UNLIMITED_RETRIES
         retries_max = None
         if max_reconsume_times != "default":
             retries_max = checked_integer("max_reconsume_times", max_reconsume_times, 0)
@@ -589,17 +608,17 @@ class Client:
         if from_ is None:
             from_ = "last" if broadcast else "first"
         checked_past(from_, self._now_s())
-        context = open_consumer(
+        context = on_demand.consumer.open_consumer(
             self._services,
             group,
-            parse_subscriptions(subscriptions),
-            ConsumeOptions(
+            on_demand.subscriptions.parse_subscriptions(subscriptions),
+            on_demand.subscriptions.ConsumeOptions(
                 concurrency=concurrency,
                 from_=from_,
                 max_reconsume_times=retries_max,
                 ordered=ordered,
                 broadcast=broadcast,
-                prefetch_bytes_max=checked_limit(prefetch_bytes_max),
+                prefetch_bytes_max=on_demand.pull_budget.checked_limit(prefetch_bytes_max),
                 opened_at_s=self._now_s(),
             ),
             metrics=self._metrics,
@@ -609,16 +628,16 @@ class Client:
     def pop_consumer(
         self,
         group: str,
-        subscriptions: Mapping[str, Selection] | Sequence[str] | str,
+        subscriptions: Mapping[str, on_demand.subscriptions.Selection] | Sequence[str] | str,
         *,
         concurrency: int = 16,
         from_: Literal["last", "first"] = "first",
         invisible_s: float = 60.0,
         ordered: bool | None = None,
-        order_by: OrderBy = "queue",
+        order_by: on_demand.pop_options.OrderBy = "queue",
         fair: bool = False,
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
-    ) -> AbstractAsyncContextManager[PopConsumer]:
+    ) -> AbstractAsyncContextManager[on_demand.pop_consumer.PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`.
 
         The consumer pops messages from any queue of its topics, and leaves the group when the block
@@ -641,7 +660,7 @@ class Client:
 
         **Raises** the same errors as `consumer`.
         """
-        options = pop_options(
+        options = on_demand.pop_options.pop_options(
             concurrency=concurrency,
             invisible_s=invisible_s,
             from_=from_,
@@ -650,10 +669,10 @@ class Client:
             fair=fair,
             prefetch_bytes_max=prefetch_bytes_max,
         )
-        context = open_pop_consumer(
+        context = on_demand.pop_consumer.open_pop_consumer(
             self._services,
             checked_consumer_group(group),
-            parse_subscriptions(subscriptions),
+            on_demand.subscriptions.parse_subscriptions(subscriptions),
             options,
             now_s=self._now_s,
             metrics=self._metrics,
@@ -669,7 +688,7 @@ class Client:
         concurrency: int = 16,
         invisible_s: float = 60.0,
         prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
-    ) -> AbstractAsyncContextManager[LiteConsumer]:
+    ) -> AbstractAsyncContextManager[on_demand.lite_consumer.LiteConsumer]:
         """Return a context manager that subscribes to lite topics and yields a `LiteConsumer`.
 
         The consumer delivers the messages of each lite topic in order, and different lite topics
@@ -682,18 +701,18 @@ class Client:
 
         **Raises** the same errors as `consumer`, and on entry those of `LiteConsumer.subscribe`.
         """
-        options = pop_options(
+        options = on_demand.pop_options.pop_options(
             concurrency=concurrency,
             invisible_s=invisible_s,
             ordered=True,
             order_by="message_group",
             prefetch_bytes_max=prefetch_bytes_max,
         )
-        context = open_lite_consumer(
+        context = on_demand.lite_consumer.open_lite_consumer(
             self._services,
             checked_consumer_group(group),
             checked_topic(parent),
-            checked_names(names),
+            on_demand.lite_subscriptions.checked_names(names),
             options,
             now_s=self._now_s,
             metrics=self._metrics,
@@ -708,7 +727,7 @@ class Client:
         **Raises** NoRoute if the topic does not exist.
         """
         with within(self._timeout_s, "queues()"):
-            return (await self._services.routes.get(checked_topic(topic))).read_queues
+            return (await self._routes.get(checked_topic(topic))).read_queues
 
     async def pull(
         self,
@@ -718,11 +737,11 @@ class Client:
         max_messages: int = 32,
         *,
         broker: str | None = None,
-        tags: Selection = "*",
+        tags: on_demand.subscriptions.Selection = "*",
         group: str | None = None,
         wait_s: float = 0.0,
         timeout_s: float | None = None,
-    ) -> PullResult:
+    ) -> on_demand.pull.PullResult:
         """Read messages from one queue and return a `PullResult`. No offset is committed.
 
         - *topic*, *queue_id*: the queue to read.
@@ -741,7 +760,7 @@ class Client:
         is ambiguous.
         """
         timeout_s = timeout_or_default(checked_timeout(timeout_s), self._timeout_s)
-        with within(pull_timeout_s(wait_s, timeout_s), "pull()"):
+        with within(on_demand.pull.pull_timeout_s(wait_s, timeout_s), "pull()"):
             return await self._puller.pull(
                 await self._puller.find(topic, queue_id, broker),
                 offset,
@@ -759,7 +778,9 @@ class Client:
         """
         with within(self._timeout_s, "min_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await offset_at(self._requester, queue, "first", None, self._timeout_s)
+            return await on_demand.pull.offset_at(
+                self._requester, queue, "first", None, self._timeout_s
+            )
 
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset at which the queue's next message will be stored.
@@ -768,7 +789,9 @@ class Client:
         """
         with within(self._timeout_s, "max_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await offset_at(self._requester, queue, "last", None, self._timeout_s)
+            return await on_demand.pull.offset_at(
+                self._requester, queue, "last", None, self._timeout_s
+            )
 
     async def search_offset(
         self, topic: str, queue_id: int, at: datetime, *, broker: str | None = None
@@ -780,7 +803,9 @@ class Client:
         """
         with within(self._timeout_s, "search_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await search_offset(self._requester, queue, at, None, self._timeout_s)
+            return await on_demand.pull.search_offset(
+                self._requester, queue, at, None, self._timeout_s
+            )
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None
@@ -792,7 +817,7 @@ class Client:
         """
         with within(self._timeout_s, "committed_offset()"):
             queue = await self._puller.find(topic, queue_id, broker)
-            return await committed_offset(
+            return await on_demand.pull.committed_offset(
                 self._requester, queue, checked_group(group), self._timeout_s
             )
 
@@ -834,5 +859,5 @@ class Client:
         checked_past(to, self._now_s())
         with within(self._timeout_s, "reset_offset()"):
             if not checked_flag("force", force):
-                await check_reset(self._services, group, topic, to)
+                await on_demand.consent.check_reset(self._services, group, topic, to)
             return await self._puller.reset_offset(group, topic, to, self._timeout_s)

@@ -7,11 +7,11 @@ are coarser than those of the admin library, because an application has fewer pe
 from contextlib import suppress
 from typing import Final
 
-from dledger_py.client.consume.assignment import Services
+from dledger_py.client.arguments import From
 from dledger_py.client.errors import AccessDenied, ClientError, NeedsForce, ResponseError
 from dledger_py.client.pull import committed_offset, offset_at
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import From
+from dledger_py.client.services import Services
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import decode_response
 from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE

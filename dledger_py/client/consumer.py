@@ -37,9 +37,9 @@ import anyio
 import anyio.lowlevel
 from attrs import evolve
 
-from dledger_py.client.arguments import checked_offset, checked_past, checked_timeout
+from dledger_py.client.arguments import From, checked_offset, checked_past, checked_timeout
 from dledger_py.client.consume.advice import StallDetector
-from dledger_py.client.consume.assignment import QueueAssignment, Services
+from dledger_py.client.consume.assignment import QueueAssignment
 from dledger_py.client.consume.filter_check import check_filters
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.in_order import OrderedBuffer
@@ -50,9 +50,9 @@ from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.messages import EXTENSION_S_MAX, Message, Received, timeout_or_default
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
-    From,
     Subscription,
     consumer_data,
     retry_subscription,

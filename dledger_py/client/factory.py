@@ -3,7 +3,8 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from dledger_py.client.arguments import checked_flag, checked_seconds
+from dledger_py.client import on_demand
+from dledger_py.client.arguments import checked_flag, checked_group, checked_seconds
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.client import PRODUCER_GROUP, Client
 from dledger_py.client.cluster_choice import Cluster, choose_cluster
@@ -13,9 +14,6 @@ from dledger_py.client.errors import NoNameServer
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import not_a_string
 from dledger_py.client.shared_routes import SharedRoutes
-from dledger_py.client.subscriptions import checked_group
-from dledger_py.client.telemetry.metrics import Metrics, open_metrics
-from dledger_py.client.transactions import Check
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.name_servers import RESPONSE_TIMEOUT_S, find_name_server
@@ -39,9 +37,9 @@ async def connect(
     name_servers: Cluster = DEFAULT_NAME_SERVERS,
     *,
     producer_group: str = PRODUCER_GROUP,
-    check: Check | None = None,
+    check: on_demand.transactions.Check | None = None,
     trace: bool = False,
-    metrics: Metrics = False,
+    metrics: on_demand.metrics.Metrics = False,
     client_id: str | None = None,
     timeout_s: float = retry.CALL_TIMEOUT_S,
     startup_wait_s: float | None = None,
@@ -99,7 +97,10 @@ async def connect(
         local_host = await _reach_cluster(pool, addresses, timeout_s, startup_wait_s)
         routes = RouteCache(pool, addresses)
         client_id = client_id or _new_client_id(local_host, environment)
-        client_metrics = stack.enter_context(open_metrics(metrics, client_id, environment.now_s))
+        client_metrics = None
+        if metrics is not False:
+            recorder = on_demand.metrics.open_metrics(metrics, client_id, environment.now_s)
+            client_metrics = stack.enter_context(recorder)
         client = Client(
             tasks,
             pool,

@@ -6,7 +6,13 @@ from enum import Enum
 
 from attrs import evolve, frozen
 
-from dledger_py.client.arguments import checked_integer, checked_offset, checked_seconds
+from dledger_py.client.arguments import (
+    From,
+    checked_integer,
+    checked_offset,
+    checked_position,
+    checked_seconds,
+)
 from dledger_py.client.errors import (
     MalformedAnswer,
     NoRoute,
@@ -16,13 +22,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.messages import Message, as_message, checked_topic, not_a_string
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import (
-    From,
-    Selection,
-    Sql,
-    checked_position,
-    parse_subscriptions,
-)
+from dledger_py.client.subscriptions import Selection, Sql, parse_subscriptions
 from dledger_py.client.transport.queue_requests import QueueRequester, decode_response, from_wire
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.software import APACHE_5_2

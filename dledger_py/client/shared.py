@@ -31,7 +31,7 @@ from weakref import WeakSet
 
 from attrs import define, field
 
-from dledger_py.client import deadlines
+from dledger_py.client import deadlines, on_demand
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.cluster_choice import Cluster, read_cluster
@@ -39,8 +39,6 @@ from dledger_py.client.credentials import FilePath
 from dledger_py.client.errors import ClientClosed, NoNameServer
 from dledger_py.client.messages import timeout_or_default
 from dledger_py.client.sync import Check, Client, _same_signature_as, connect
-from dledger_py.client.telemetry.metrics import Metrics
-from dledger_py.client.transactions import Transaction
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.name_servers import HINT
 from dledger_py.client.transport.tls import Tls
@@ -64,7 +62,7 @@ class SharedClient(Client):
         producer_group: str = PRODUCER_GROUP,
         check: Check | None = None,
         trace: bool = False,
-        metrics: Metrics = False,
+        metrics: on_demand.metrics.Metrics = False,
         client_id: str | None = None,
         timeout_s: float = retry.CALL_TIMEOUT_S,
         startup_wait_s: float | None = None,
@@ -114,7 +112,9 @@ class SharedClient(Client):
             return self._connection()._call(method, *arguments, **options)
 
     @_same_signature_as(AsyncClient.transaction)
-    def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
+    def transaction(
+        self, *arguments: Any, **options: Any
+    ) -> AbstractContextManager[on_demand.transactions.Transaction]:
         """Connect within the call's timeout, which then applies to each step of the transaction."""
         with self._first_call_limit(options):
             self._connection()

@@ -1,14 +1,12 @@
 """Subscriptions: the topics that a consumer group reads, their filters, and where to start."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import datetime
-from typing import Literal
 
 from attrs import evolve, field, frozen
 
+from dledger_py.client.arguments import PREFETCH_BYTES_MAX, From
 from dledger_py.client.bodies import checked_text
-from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
-from dledger_py.client.messages import checked_name, checked_topic
+from dledger_py.client.messages import checked_topic
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
     TAG_EXPRESSION,
@@ -23,21 +21,12 @@ from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
 from dledger_py.values.tag_filters import check_tag_filter
 
-GROUP_CHARACTERS_MAX = 120
-"""The maximum length of a group name.
-
-With a longer name, clients in other languages could not read the group's retry topic.
-"""
-
 TOPICS_MAX = 999
 """The number of topics per consumer. Brokers allow one more, which is the retry topic."""
 
 TAG_FILTER_CHARACTERS_MAX = 32_767
 SQL_CHARACTERS_MAX = 8_192
 """Brokers reject longer filters."""
-
-From = Literal["last", "first"] | datetime
-"""Where a consumer group starts reading a queue that has no committed offset."""
 
 
 def _validate_expression(_sql: Sql, _attribute: object, expression: str) -> None:
@@ -132,34 +121,10 @@ class ConsumeOptions:
     """The Unix time at which the consumer was opened."""
 
 
-def checked_group(group: str) -> str:
-    """Return *group*, or raise ValueError or TypeError if it is not a valid group name."""
-    checked_name("group", group)
-    if len(group) > GROUP_CHARACTERS_MAX:
-        raise ValueError(
-            f"group name {group!r} is too long; use at most {GROUP_CHARACTERS_MAX} characters"
-        )
-    return group
-
-
 def check_ordered(ordered: object) -> None:
     """Raise TypeError unless *ordered* is True, False or None."""
     if ordered is not None and not isinstance(ordered, bool):
         raise TypeError(f"ordered must be True, False or None, not {ordered!r}")
-
-
-def checked_position(position: From) -> From:
-    """Return *position*, or raise ValueError if it is not a valid start position."""
-    if isinstance(position, datetime):
-        if position.tzinfo is None:
-            raise ValueError(
-                f"the time {position} has no time zone; use .astimezone() or datetime.now(UTC)"
-            )
-    elif position not in ("last", "first"):
-        raise ValueError(
-            f"the start position must be 'last', 'first' or a datetime, not {position!r}"
-        )
-    return position
 
 
 def retry_subscription(group: str) -> Subscription:

@@ -40,10 +40,9 @@ from typing import Any, Concatenate, Literal, cast
 import anyio
 from attrs import field, fields, frozen
 
-from dledger_py.client import consumer as async_consumer
-from dledger_py.client import deadlines, factory
+from dledger_py.client import deadlines, factory, on_demand
 from dledger_py.client import messages as async_messages
-from dledger_py.client.arguments import checked_timeout
+from dledger_py.client.arguments import From, checked_timeout
 from dledger_py.client.bodies import NO_JSON, encode_body
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
@@ -58,17 +57,10 @@ from dledger_py.client.messages import (
     report_outcome,
     timeout_or_default,
 )
-from dledger_py.client.pop import consumer as async_pop_consumer
-from dledger_py.client.pop import lite_consumer as async_lite_consumer
-from dledger_py.client.pop.lite_subscriptions import LiteFrom
 from dledger_py.client.produce.direct_sends import DirectSender
 from dledger_py.client.produce.producer import Producer
-from dledger_py.client.pull import pull_timeout_s
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import From
-from dledger_py.client.telemetry.metrics import Metrics
 from dledger_py.client.telemetry.trace_context import ProcessSpan
-from dledger_py.client.transactions import Transaction, TransactionState
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.loop_thread import LoopThread, is_patched_by_gevent
 from dledger_py.client.transport.tls import Tls
@@ -78,7 +70,7 @@ from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 __all__ = ["Client", "Consumer", "LiteConsumer", "Message", "PopConsumer", "connect"]
 
 
-Check = Callable[[Received], TransactionState]
+type Check = Callable[[Received], on_demand.transactions.TransactionState]
 """A function that determines the outcome of a transaction. It is called in a worker thread."""
 
 _SENDS = (AsyncClient.send, AsyncClient.send_batch, AsyncClient.send_oneway, AsyncClient.request)
@@ -244,7 +236,9 @@ class _Messages:
     """An iterator over a consumer's messages."""
 
     def __init__(
-        self, thread: LoopThread, consumer: async_consumer.Consumer | async_pop_consumer.PopConsumer
+        self,
+        thread: LoopThread,
+        consumer: on_demand.consumer.Consumer | on_demand.pop_consumer.PopConsumer,
     ) -> None:
         self._thread = thread
         self._messages = consumer
@@ -294,7 +288,7 @@ class Consumer(_Messages):
     :meta private-constructor:
     """
 
-    _messages: async_consumer.Consumer
+    _messages: on_demand.consumer.Consumer
 
     @property
     def queues(self) -> tuple[Queue, ...]:
@@ -312,7 +306,7 @@ class PopConsumer(_Messages):
     :meta private-constructor:
     """
 
-    _messages: async_pop_consumer.PopConsumer
+    _messages: on_demand.pop_consumer.PopConsumer
 
     def receive_nowait(self) -> Message | None:
         """Return the next message if one is ready, and None otherwise or after `stop`."""
@@ -339,14 +333,16 @@ class LiteConsumer(PopConsumer):
     :meta private-constructor:
     """
 
-    _messages: async_lite_consumer.LiteConsumer
+    _messages: on_demand.lite_consumer.LiteConsumer
 
     @property
     def subscriptions(self) -> frozenset[str]:
         """The names of the lite topics that this consumer currently subscribes to."""
         return self._messages.subscriptions
 
-    def subscribe(self, name: str, *more_names: str, from_: LiteFrom = None) -> None:
+    def subscribe(
+        self, name: str, *more_names: str, from_: on_demand.lite_subscriptions.LiteFrom = None
+    ) -> None:
         """Subscribe to one or more lite topics, like the async `LiteConsumer.subscribe`."""
         self._thread.call(self._messages.subscribe, name, *more_names, from_=from_)
 
@@ -392,7 +388,9 @@ class Client:
     def _timeout_of(self, options: Mapping[str, Any]) -> float:
         """Return how long a call with these keyword arguments may take."""
         timeout_s = timeout_or_default(options.get("timeout_s"), self._timeout_s)
-        return pull_timeout_s(options.get("wait_s", 0), timeout_s)
+        if "wait_s" in options:
+            return on_demand.pull.pull_timeout_s(options["wait_s"], timeout_s)
+        return timeout_s
 
     # --- sending ---------------------------------------------------------------------------------
 
@@ -410,7 +408,9 @@ class Client:
         return _to_sync_message(reply, self._thread)
 
     @_same_signature_as(AsyncClient.transaction)
-    def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
+    def transaction(
+        self, *arguments: Any, **options: Any
+    ) -> AbstractContextManager[on_demand.transactions.Transaction]:
         """Return a context manager that ties a message to a local transaction in its block."""
         context = self._thread.open(self._client.transaction(*arguments, **options))
         return SyncContext(context, "mq.transaction(...) as transaction")
@@ -463,7 +463,7 @@ def connect(
     producer_group: str = PRODUCER_GROUP,
     check: Check | None = None,
     trace: bool = False,
-    metrics: Metrics = False,
+    metrics: on_demand.metrics.Metrics = False,
     client_id: str | None = None,
     timeout_s: float = retry.CALL_TIMEOUT_S,
     startup_wait_s: float | None = None,
@@ -525,7 +525,7 @@ class _ClientContext:
                     producer,
                     client._admission,
                     client._ids,
-                    client._services.pool.tls,
+                    client._pool.tls,
                 )
                 stack.callback(blocking._direct.close)
             self._stack = stack.pop_all()

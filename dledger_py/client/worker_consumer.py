@@ -15,7 +15,7 @@ import anyio
 from attrs import asdict, evolve
 
 from dledger_py.client import sync
-from dledger_py.client.arguments import checked_integer
+from dledger_py.client.arguments import checked_group, checked_integer
 from dledger_py.client.client import Client
 from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError
@@ -28,12 +28,7 @@ from dledger_py.client.pop.options import PopOptions, pop_options
 from dledger_py.client.pop.postponements import postpone_popped, release_postponed
 from dledger_py.client.pop.suspects import deaths_of
 from dledger_py.client.produce.queue_choice import by_key
-from dledger_py.client.subscriptions import (
-    Selection,
-    Subscription,
-    checked_group,
-    parse_subscriptions,
-)
+from dledger_py.client.subscriptions import Selection, Subscription, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.job_owners import JobOwner as JobOwner
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS

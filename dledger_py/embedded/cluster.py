@@ -12,7 +12,7 @@ import trio
 from attrs import evolve
 
 from dledger_py.access.exposure import MODE, require_loopback
-from dledger_py.client.telemetry.probes import WATCHES
+from dledger_py.client.transport.pool import WATCHES
 from dledger_py.embedded.clock import Clock
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import Group

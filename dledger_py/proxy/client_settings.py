@@ -13,7 +13,7 @@ from dledger_py.remoting.commands.heartbeats import (
     SubscriptionData,
     tag_subscription,
 )
-from dledger_py.remoting.commands.lite import NAME_LENGTH_MAX
+from dledger_py.remoting.commands.lite_names import NAME_LENGTH_MAX
 from dledger_py.remoting.retry_policies import (
     DEFAULT_EXPONENTIAL,
     DEFAULT_POLICY,

@@ -6,7 +6,7 @@ from typing import Final
 
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.lite import lite_name_error
+from dledger_py.remoting.commands.lite_names import lite_name_error
 
 TOPIC_CHARS_MAX: Final = 127
 GROUP_CHARS_MAX: Final = 255

@@ -25,7 +25,7 @@ from typing import Any, Final, cast
 import structlog
 from attrs import define
 
-from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
+from dledger_py.remoting.commands.remarks import MESSAGE_NOT_FOUND
 from dledger_py.remoting.router import Response, ResponseWriter, render_head
 from dledger_py.remoting.wire.codes import FORWARDED_BY, RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, Framer

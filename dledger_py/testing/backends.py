@@ -13,9 +13,9 @@ from dledger_py.admin import Admin, groups
 from dledger_py.admin.messages.topic_reader import read_range
 from dledger_py.broker.state import names
 from dledger_py.client import Client, Message, Queue, Receipt, connect
+from dledger_py.client.arguments import checked_group
 from dledger_py.client.errors import NoRoute
 from dledger_py.client.messages import as_datetime, checked_topic
-from dledger_py.client.subscriptions import checked_group
 from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.embedded.group import TIMEOUT_S
 from dledger_py.embedded.journal import is_readable_by, retry_topics

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dledger_py.client import TransactionState, connect, sync
-from dledger_py.client.telemetry.probes import WATCHES
+from dledger_py.client.transport.pool import WATCHES
 from dledger_py.embedded.clock import Clock
 
 HOUR = timedelta(hours=1)

@@ -28,15 +28,14 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
 import anyio
-from attrs import evolve, frozen
+from attrs import evolve
 
-from dledger_py.client.arguments import CLOCK_MARGIN_S
+from dledger_py.client.arguments import CLOCK_MARGIN_S, From
 from dledger_py.client.consume.advice import FilterMonitor, LoopLag
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S, Handover
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.consume.queue_reader import MessageSink, QueueReader, find_offset
 from dledger_py.client.consume.rebalance import allocate_evenly
-from dledger_py.client.consume.start import GroupStart
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
@@ -46,15 +45,10 @@ from dledger_py.client.errors import (
     NoRoute,
     consumer_not_admitted,
 )
-from dledger_py.client.produce.request_reply import Replier
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import ConsumeOptions, From, Subscription
-from dledger_py.client.telemetry.message_trace import Tracer
-from dledger_py.client.transport.heartbeats import Heartbeats
-from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.services import Services
+from dledger_py.client.subscriptions import ConsumeOptions, Subscription
 from dledger_py.client.transport.route_tables import TopicRoute
-from dledger_py.client.transport.routes import RouteCache
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.clients import (
     POPS_ARE_ACTIVE_ID,
@@ -81,26 +75,6 @@ COMMIT_INTERVAL_S = 5.0
 """How often offsets are committed. All RocketMQ clients use this interval."""
 
 MEMBERS_TIMEOUT_S = 3.0
-
-
-@frozen
-class Services:
-    """The client components that consumers use."""
-
-    pool: Pool
-    routes: RouteCache
-    requester: QueueRequester
-    membership: Heartbeats
-    replier: Replier
-    timeout_s: float
-    """The default timeout for calls."""
-    tracer: Tracer | None
-    tasks: Starter
-    """Starts tasks that may outlive a consumer. Closing the client cancels these tasks."""
-
-    def group_start(self, group: str, from_: From) -> GroupStart:
-        """Return the object that records where one consumer's group starts."""
-        return GroupStart(self.pool, self.routes, self.requester, group, from_)
 
 
 class QueueAssignment:

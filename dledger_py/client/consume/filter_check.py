@@ -10,8 +10,8 @@ from typing import Final
 
 import anyio
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import ClientError, NoRoute, ResponseError, subscription_refused
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.remoting.commands.clients import CheckClientConfig, CheckClientRequestBody
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION

@@ -27,9 +27,6 @@ from attrs import define, field
 
 from dledger_py.client.messages import Message, checked_number
 
-PREFETCH_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The default limit. It holds 1,000 messages of 1 kB for each of 16 queues."""
-
 MESSAGE_OVERHEAD_BYTES: Final = 1024
 """The approximate size of a message's Python objects, without its body and property values."""
 

@@ -30,6 +30,7 @@ from typing import Final, Protocol
 import anyio
 from attrs import define, field
 
+from dledger_py.client.arguments import From
 from dledger_py.client.consume.advice import FilterMonitor
 from dledger_py.client.consume.handover import Handover
 from dledger_py.client.consume.offset_tracker import OffsetTracker
@@ -57,7 +58,7 @@ from dledger_py.client.pull import (
     unwrapped_records,
 )
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import ConsumeOptions, From, Subscription
+from dledger_py.client.subscriptions import ConsumeOptions, Subscription
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester

@@ -12,11 +12,11 @@ from typing import Final
 
 import anyio
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.messages import Message
 from dledger_py.client.produce.message_properties import DELAY_PROPERTIES
+from dledger_py.client.services import Services
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC

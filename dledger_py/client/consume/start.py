@@ -18,10 +18,10 @@ from math import ceil, inf
 import anyio
 from attrs import define, field
 
+from dledger_py.client.arguments import From
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.client.pull import as_timestamp_ms
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import From
 from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.queue_requests import QueueRequester

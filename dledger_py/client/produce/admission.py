@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import nullcontext
 from itertools import count, islice
 from math import inf
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import anyio
 from attrs import define, field
@@ -29,10 +29,12 @@ from dledger_py.client.produce import queue_choice
 from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.key_order import TIMEOUT_SLACK
 from dledger_py.client.queues import Queue
-from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.transport import pending_call
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.client.transport.routes import RouteCache
+
+if TYPE_CHECKING:
+    from dledger_py.client.telemetry.metrics import ClientMetrics
 
 IN_FLIGHT_BYTES_MAX: Final = 16 * 1024 * 1024
 """The room for all sends. One line gets half, which is as much as a connection buffers."""

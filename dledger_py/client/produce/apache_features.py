@@ -15,7 +15,7 @@ from dledger_py.client.errors import ClientClosed, ClientError, ResponseError, U
 from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.software import APACHE_5_1, APACHE_5_4, APACHE_5_5, Software
-from dledger_py.remoting.commands.operations import GetBrokerConfig
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.properties import (
@@ -26,7 +26,6 @@ from dledger_py.remoting.wire.properties import (
     TIMER_DELIVER_MS,
     TRANSACTION_PREPARED,
 )
-from dledger_py.values.durations import parse_duration
 
 _FEATURES: Final = re.compile(
     "|".join((TIMER_DELAY_MS, TIMER_DELIVER_MS, PRIORITY, LITE_TOPIC)).encode()
@@ -101,6 +100,8 @@ class FeatureAdapter:
 
 
 def _exact_level(delay_ms: str, levels: list[str]) -> int:
+    from dledger_py.values.durations import parse_duration  # Only RocketMQ 4 and 5.0 need it.
+
     for number, level in enumerate(levels, 1):
         with suppress(ValueError):
             if str(parse_duration(level, "ms")) == delay_ms:

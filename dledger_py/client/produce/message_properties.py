@@ -6,7 +6,7 @@ from typing import Final
 
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.messages import as_keys, not_a_string
-from dledger_py.remoting.commands.lite import lite_name_error
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.properties import LITE_TOPIC, PRIORITY
 

@@ -64,7 +64,7 @@ from dledger_py.client.transport.route_tables import (
     TopicRoute,
 )
 from dledger_py.client.transport.routes import RouteCache
-from dledger_py.remoting.commands.quotas import is_throttled
+from dledger_py.remoting.commands.remarks import is_throttled
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame
 

@@ -5,10 +5,10 @@ from typing import Final
 import anyio
 from msgspec.structs import replace
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.messages import Receipt
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import GetDeliveryTimes, RecallMessage
 

@@ -7,9 +7,9 @@ import anyio
 from attrs import evolve
 
 from dledger_py.client.consent import check_topic_change
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, ResponseError
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE, PRIORITY_LOWEST

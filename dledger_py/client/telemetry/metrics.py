@@ -87,14 +87,11 @@ _registration_lock = threading.Lock()
 @contextmanager
 def open_metrics(
     metrics: Metrics, client_id: str, now_s: Callable[[], float]
-) -> Iterator[ClientMetrics | None]:
-    """Yield a client's metrics recorder, or None if *metrics* is False.
+) -> Iterator[ClientMetrics]:
+    """Yield a client's metrics recorder.
 
-    **Raises** TypeError if *metrics* is neither a bool nor a registry.
+    **Raises** TypeError if *metrics* is neither True nor a registry.
     """
-    if metrics is False:
-        yield None
-        return
     from prometheus_client import REGISTRY, CollectorRegistry
 
     registry = REGISTRY if metrics is True else metrics

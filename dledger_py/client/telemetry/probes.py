@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Final, Protocol
+from typing import Protocol
 
 import anyio
 from attrs import define, field, frozen
@@ -87,10 +87,6 @@ class Watch:
     """
     advanced_to_ms: int = 0
     """The cluster's time when its clock was last advanced."""
-
-
-WATCHES: Final[dict[str, Watch]] = {}
-"""The watch of each running embedded cluster, keyed by name server address."""
 
 
 @contextmanager

@@ -72,7 +72,7 @@ from dledger_py.client.transport.tls import (
     handshake_failure,
     is_client_certificate_alert,
 )
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.wire import progress, schema
 from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
 from dledger_py.remoting.wire.frame import (

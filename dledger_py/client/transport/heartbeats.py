@@ -35,21 +35,16 @@ from dledger_py.client.errors import (
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
-from dledger_py.client.transport.queue_requests import from_wire, to_wire
 from dledger_py.client.transport.routes import RouteCache
-from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     ProducerData,
+    UnregisterClient,
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.job_owners import refusal_prefix
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
-from dledger_py.remoting.commands.relays import ConsumerStatus, RunningInfo
-from dledger_py.remoting.commands.resets import OffsetsByQueue
-from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.frame import Frame
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +73,9 @@ class ConsumerOffsets(Protocol):
 
 
 @frozen
-class _Membership:
+class Membership:
+    """What the client knows about one of its consumers."""
+
     data: ConsumerData
     on_change: Callable[[], None]
     on_id_conflict: Callable[[ClientIdTaken], None] | None
@@ -97,7 +94,7 @@ class Heartbeats:
         self._pool = pool
         self._routes = routes
         self._producer = ProducerData(group_name=producer_group, ignores_checks=True)
-        self._memberships: dict[str, _Membership] = {}
+        self._memberships: dict[str, Membership] = {}
         self._new_addresses: set[str] = set()
         self._pending_dials: Counter[str] = Counter()
         """The number of heartbeats waiting for a connection to each address."""
@@ -169,7 +166,7 @@ class Heartbeats:
                 f"this client already has a consumer in group {data.group_name!r}; share that "
                 "consumer between tasks, or call connect() again for a second one"
             )
-        self._memberships[data.group_name] = _Membership(
+        self._memberships[data.group_name] = Membership(
             data, on_change, on_id_conflict, on_eviction, offsets, anyio.current_time()
         )
 
@@ -184,46 +181,9 @@ class Heartbeats:
         if membership is not None and membership.on_eviction is not None:
             membership.on_eviction(lite_topic)
 
-    def handle_reset(self, frame: Frame) -> None:
-        """Handle a broker's request to continue from new offsets."""
-        membership = self._memberships.get(frame.fields.get("group", ""))
-        if membership is None or membership.offsets is None:
-            return
-        try:
-            table = decode_body(OffsetsByQueue, frame.body).offset_table
-        except MalformedBody as error:
-            logger.warning("received a malformed offset reset: %s", error)
-            return
-        membership.offsets.reset({from_wire(queue): offset for queue, offset in table.items()})
-
-    def handle_status(self, connection: Connection, frame: Frame) -> None:
-        """Respond to a broker's request for a consumer's offsets in a topic."""
-        membership = self._memberships.get(frame.fields.get("group", ""))
-        positions = membership.offsets.positions() if membership and membership.offsets else {}
-        table = {
-            to_wire(queue): offset
-            for queue, offset in positions.items()
-            if queue.topic == frame.fields.get("topic")
-        }
-        body = encode_body(ConsumerStatus(message_queue_table=table))
-        connection.respond_nowait(frame, body=body)
-
-    def handle_running_info(self, connection: Connection, frame: Frame) -> None:
-        """Respond to a broker's request for a consumer's state, which `consumerStatus` shows."""
-        group = frame.fields.get("consumerGroup", "")
-        if (membership := self._memberships.get(group)) is None:
-            remark = f"this client has no consumer in group {group!r}"
-            connection.respond_nowait(frame, ResponseCode.SYSTEM_ERROR, remark=remark)
-            return
-        started_s = self._pool.environment.now_s() - (anyio.current_time() - membership.joined_at)
-        info = RunningInfo(
-            properties={
-                "PROP_CONSUME_TYPE": membership.data.consume_type.name,
-                "PROP_CONSUMER_START_TIMESTAMP": str(int(started_s * 1000)),
-            },
-            subscription_set=membership.data.subscription_data_set,
-        )
-        connection.respond_nowait(frame, body=encode_body(info))
+    def membership(self, group: str) -> Membership | None:
+        """Return the client's membership of *group*, if it has one."""
+        return self._memberships.get(group)
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying, even if cancelled."""
@@ -281,7 +241,7 @@ class Heartbeats:
             if membership is not None and address in membership.denials:
                 raise membership.denials[address]
 
-    def _body(self, groups: Iterable[_Membership]) -> bytes:
+    def _body(self, groups: Iterable[Membership]) -> bytes:
         data = HeartbeatData(
             client_id=self.client_id,
             producer_data_set=(self._producer,),

@@ -19,7 +19,7 @@ from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.client.transport.tasks import open_tasks
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.wire.frame import Frame
 
 FIRST_RESPONSE_WAIT_S: Final = 0.5

@@ -33,7 +33,7 @@ from dledger_py.client.transport.other_protocols import HTTP2_GREETING, is_http2
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.client.transport.routes import DEFAULT_PORT
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)

@@ -9,6 +9,7 @@ pool does not back off, because callers decide when to retry (see `retry`).
 import ssl
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import anyio
 from anyio.abc import ByteStream
@@ -16,13 +17,18 @@ from anyio.abc import ByteStream
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import ClientClosed, ClientError, Unreachable
-from dledger_py.client.telemetry.probes import WATCHES, Watch
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import Connection, OnRequest, open_connection
 from dledger_py.client.transport.dead_connections import probe_silent
 from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.streams import open_stream
 from dledger_py.client.transport.tasks import Starter
+
+if TYPE_CHECKING:
+    from dledger_py.client.telemetry.probes import Watch
+
+WATCHES: Final[dict[str, Watch]] = {}
+"""The watch of each running embedded cluster, keyed by name server address."""
 
 FLUSH_TIMEOUT_S = 1.0
 """How long a closing client waits for its remaining bytes to be sent."""

@@ -22,8 +22,7 @@ from enum import Enum
 from attrs import frozen
 
 from dledger_py.client.errors import ClientError, ConnectionLost, ResponseError, Unreachable
-from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS, is_throttled
-from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
+from dledger_py.remoting.commands.remarks import MESSAGE_NOT_FOUND, QUOTA_WAIT_MS, is_throttled
 
 FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2

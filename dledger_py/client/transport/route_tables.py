@@ -14,7 +14,7 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import COMPACTED, FIFO, PRIORITIES
 from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 
 LEADER_ID = 0
 

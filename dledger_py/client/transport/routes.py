@@ -39,8 +39,8 @@ from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import FIRST_PAUSE_S
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, TopicRoute, inherit, parse_route
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries

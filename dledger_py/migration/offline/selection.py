@@ -16,7 +16,7 @@ from dledger_py.migration.offline.queue_history import (
     QueueHistory,
 )
 from dledger_py.migration.offline.survey import Survey
-from dledger_py.remoting.commands.lite import lite_name_error
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.wire.message import Record
 
 

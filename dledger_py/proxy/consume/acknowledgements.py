@@ -28,7 +28,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
 from dledger_py.remoting.commands.pop import AckMessage, Outcome
-from dledger_py.remoting.commands.send_back import MESSAGE_NOT_FOUND
+from dledger_py.remoting.commands.remarks import MESSAGE_NOT_FOUND
 from dledger_py.remoting.wire.frame import Frame
 
 ENTRIES_MAX: Final = 1_024  # per request, although clients send only one

@@ -18,10 +18,8 @@ from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient, to_proxy_error
-from dledger_py.remoting.commands.lite import (
-    PopLiteMessage,
-    lite_name_error,
-)
+from dledger_py.remoting.commands.lite import PopLiteMessage
+from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.commands.pop import (
     RENEWABLE,
     AckMessage,

@@ -1,42 +1,13 @@
-"""Client heartbeats, and requests about the consumers in a consumer group."""
+"""Requests about the consumers in a consumer group."""
 
 from attrs import frozen
 
+from dledger_py.remoting.commands.heartbeats import Heartbeat as Heartbeat
+from dledger_py.remoting.commands.heartbeats import HeartbeatReply as HeartbeatReply
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
+from dledger_py.remoting.commands.heartbeats import UnregisterClient as UnregisterClient
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.schema import Reply, Request, wire
-
-
-@frozen(kw_only=True)
-class HeartbeatReply(Reply):
-    """The response to a heartbeat. `supports_v2` may be omitted.
-
-    Clients also read the broker's version from the frame of this response.
-    """
-
-    supports_v2: bool | None = wire("IS_SUPPORT_HEART_BEAT_V2", default=None)
-    subscription_changed: bool | None = wire("IS_SUB_CHANGE", default=None)
-
-
-@frozen(kw_only=True)
-class Heartbeat(Request[HeartbeatReply]):
-    """Report that a client is alive, and list the groups that it belongs to. The request body is a
-    `heartbeats.HeartbeatData`. Code 34.
-    """
-
-    code = RequestCode.HEART_BEAT
-
-
-@frozen(kw_only=True)
-class UnregisterClient(Request[None]):
-    """Remove a client from the given groups. Go clients do not send this request and simply
-    disconnect. Code 35.
-    """
-
-    code = RequestCode.UNREGISTER_CLIENT
-    client_id: str = wire("clientID")
-    producer_group: str | None = None
-    consumer_group: str | None = None
+from dledger_py.remoting.wire.schema import Request
 
 
 @frozen(kw_only=True)

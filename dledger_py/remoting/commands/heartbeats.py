@@ -1,4 +1,4 @@
-"""The body of a heartbeat and the subscriptions that it contains.
+"""A heartbeat, its body and the subscriptions that it contains, and the request that ends them.
 
 Clients encode the body in different ways, and `json_bodies` accepts all of them. Enum members
 arrive as names (Java, Go, ali-ons) or ordinals (C++). Versions and tag codes arrive as numbers or
@@ -12,8 +12,9 @@ from attrs import evolve, frozen
 
 from dledger_py.remoting.commands.job_owners import JobOwner
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.message import tags_code
-from dledger_py.remoting.wire.schema import wire
+from dledger_py.remoting.wire.schema import Reply, Request, wire
 
 
 class ConsumeType(IntEnum):
@@ -142,3 +143,35 @@ def tag_subscription(topic: str, expression: str | None, version: int = 0) -> Su
         tags_set=tags,
         code_set=tuple(map(tags_code, tags)),
     )
+
+
+@frozen(kw_only=True)
+class HeartbeatReply(Reply):
+    """The response to a heartbeat. `supports_v2` may be omitted.
+
+    Clients also read the broker's version from the frame of this response.
+    """
+
+    supports_v2: bool | None = wire("IS_SUPPORT_HEART_BEAT_V2", default=None)
+    subscription_changed: bool | None = wire("IS_SUB_CHANGE", default=None)
+
+
+@frozen(kw_only=True)
+class Heartbeat(Request[HeartbeatReply]):
+    """Report that a client is alive, and list the groups that it belongs to. The request body is a
+    `HeartbeatData`. Code 34.
+    """
+
+    code = RequestCode.HEART_BEAT
+
+
+@frozen(kw_only=True)
+class UnregisterClient(Request[None]):
+    """Remove a client from the given groups. Go clients do not send this request and simply
+    disconnect. Code 35.
+    """
+
+    code = RequestCode.UNREGISTER_CLIENT
+    client_id: str = wire("clientID")
+    producer_group: str | None = None
+    consumer_group: str | None = None

@@ -9,7 +9,6 @@ Source: docs/internals/protocol/lite-and-priority.md; PopLiteMessageProcessor.ja
 LiteSubscriptionCtlProcessor.java.
 """
 
-import re
 from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final
@@ -20,22 +19,7 @@ from dledger_py.remoting.commands.pop import PopReply
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Malformed, Request
 
-NAME_LENGTH_MAX: Final = 64
-"""The maximum length of a lite topic's name, as in RocketMQ."""
-
 QUEUE_NAME_PREFIX: Final = "%LMQ%$"
-
-_LEGAL_NAME: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{NAME_LENGTH_MAX}}}")
-
-
-def lite_name_error(name: str) -> str | None:
-    """Return an error message if the name is not valid for a lite topic."""
-    if _LEGAL_NAME.fullmatch(name):
-        return None
-    return (
-        f"invalid lite topic name {name[: NAME_LENGTH_MAX + 1]!r}: expected 1 to "
-        f"{NAME_LENGTH_MAX} ASCII letters, digits, hyphens or underscores"
-    )
 
 
 def lite_queue_name(parent: str, name: str) -> str:

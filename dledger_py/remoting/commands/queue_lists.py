@@ -7,11 +7,14 @@ Source: MQClientInstance.topicRouteData2TopicPublishInfo.
 """
 
 from collections.abc import Mapping
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE
 from dledger_py.remoting.commands.routes import TopicRoute
-from dledger_py.remoting.commands.topics import PERM_WRITE, TopicConfig
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
+
+if TYPE_CHECKING:  # A client that only sends needs no settings.
+    from dledger_py.remoting.commands.topics import TopicConfig
 
 QUEUES_MAX: Final = 65_536
 """The brokers' limit on the queues of one topic."""

@@ -1,4 +1,4 @@
-"""The requests that set and list quotas, and the response to a throttled request.
+"""The requests that set and list quotas.
 
 These are extensions to RocketMQ. See docs/guide/features/quotas.md.
 """
@@ -7,7 +7,10 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from dledger_py.remoting.commands.remarks import QUOTA_WAIT_MS as QUOTA_WAIT_MS
+from dledger_py.remoting.commands.remarks import THROTTLED_REMARK as THROTTLED_REMARK
+from dledger_py.remoting.commands.remarks import is_throttled as is_throttled
+from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
 
 DIRECTIONS: Final[dict[str, tuple[str, ...]]] = {
@@ -18,22 +21,6 @@ DIRECTIONS: Final[dict[str, tuple[str, ...]]] = {
 """The directions that each kind of quota can limit."""
 
 RATE_MAX: Final = 2**63 - 1  # Header fields are Java longs.
-
-QUOTA_WAIT_MS: Final = 1000
-"""The longest time that a broker delays a request because of a quota.
-
-This is half of the timeout for one attempt in this package's client and proxy, and a third of the
-send timeout in Apache's clients.
-"""
-
-THROTTLED_REMARK: Final = "flow control, quota exceeded"
-"""The start of the remark in the response to a throttled request."""
-
-
-def is_throttled(code: int, remark: str | None) -> bool:
-    """Check whether a response reports that a quota was exceeded."""
-    is_flow_control = code in (ResponseCode.SYSTEM_BUSY, ResponseCode.FLOW_CONTROL)
-    return is_flow_control and (remark or "").startswith(THROTTLED_REMARK)
 
 
 @frozen(kw_only=True)

@@ -1,14 +1,9 @@
 """The request with which a consumer returns a message after failing to process it."""
 
-from typing import Final
-
 from attrs import frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Request, wire
-
-MESSAGE_NOT_FOUND: Final = "look message by offset failed"
-"""The start of the remark if the broker does not have the message. RocketMQ uses the same text."""
 
 
 @frozen(kw_only=True)

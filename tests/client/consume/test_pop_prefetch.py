@@ -12,12 +12,12 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.pop.consumer import open_pop_consumer
 from dledger_py.client.pop.options import pop_options
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.worker_consumer import open_worker_consumer

@@ -8,8 +8,8 @@ import anyio
 import pytest
 
 from dledger_py.client import Consumer, NoQueue, Queue, ResponseError, connect
+from dledger_py.client.arguments import From
 from dledger_py.client.consume import assignment
-from dledger_py.client.subscriptions import From
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops
