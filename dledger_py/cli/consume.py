@@ -22,8 +22,9 @@ from dledger_py.cli.terminal.confirmation import confirm
 from dledger_py.cli.terminal.output import hint, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
 from dledger_py.client import Client, ClientError, Message, Sql
+from dledger_py.client.arguments import From
 from dledger_py.client.messages import as_datetime
-from dledger_py.client.subscriptions import From, Selection
+from dledger_py.client.subscriptions import Selection
 
 _TAIL_STARTS = {"first": datetime.fromtimestamp(0, UTC), "last": None}
 

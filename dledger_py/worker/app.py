@@ -10,10 +10,10 @@ from typing import Any, Final, Literal
 from attrs import evolve
 
 from dledger_py.client import Sql, connect
-from dledger_py.client.arguments import checked_flag, checked_integer
+from dledger_py.client.arguments import checked_flag, checked_group, checked_integer
 from dledger_py.client.failures import UNLIMITED_ATTEMPTS
 from dledger_py.client.messages import checked_topic
-from dledger_py.client.subscriptions import check_ordered, checked_group, parse_subscriptions
+from dledger_py.client.subscriptions import check_ordered, parse_subscriptions
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 from dledger_py.values.cluster_urls import ClusterUrl
 from dledger_py.worker.handlers import Handler, check_compatible, subscriptions

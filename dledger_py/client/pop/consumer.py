@@ -40,11 +40,10 @@ import anyio
 import anyio.lowlevel
 from attrs import asdict, evolve
 
+from dledger_py.client.arguments import PREFETCH_BYTES_MAX
 from dledger_py.client.consume.advice import StallDetector
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.filter_check import check_filters
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
-from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -80,6 +79,7 @@ from dledger_py.client.pop.sharing import Sharer
 from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data
 from dledger_py.client.telemetry.metrics import ClientMetrics, Status
 from dledger_py.client.telemetry.probes import Activity, Probe, watched

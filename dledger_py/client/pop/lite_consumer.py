@@ -20,7 +20,6 @@ from contextlib import asynccontextmanager
 import anyio
 from attrs import asdict
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed, Indefinite
 from dledger_py.client.pop.consumer import CLOSE_TIMEOUT_S, PopConsumer
@@ -34,6 +33,7 @@ from dledger_py.client.pop.lite_subscriptions import (
 from dledger_py.client.pop.options import PopOptions
 from dledger_py.client.pop.sequence import SequenceFields
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.transport.connection import Reply

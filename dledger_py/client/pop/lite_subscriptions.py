@@ -17,7 +17,6 @@ from typing import Final, Literal
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
@@ -27,6 +26,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.produce.message_properties import checked_lite_topic
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite import (

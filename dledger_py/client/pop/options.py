@@ -4,10 +4,10 @@ from typing import Final, Literal, get_args
 
 from attrs import frozen
 
-from dledger_py.client.arguments import checked_integer
-from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
+from dledger_py.client.arguments import PREFETCH_BYTES_MAX, From, checked_integer, checked_position
+from dledger_py.client.consume.pull_budget import checked_limit
 from dledger_py.client.messages import checked_number
-from dledger_py.client.subscriptions import From, check_ordered, checked_position
+from dledger_py.client.subscriptions import check_ordered
 
 INVISIBLE_S_MAX: Final = 300.0
 """The maximum invisible time, which matches the Java client's limit. Brokers allow 12 hours."""

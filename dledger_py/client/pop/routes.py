@@ -7,7 +7,6 @@ from contextlib import suppress
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.start import GroupStart
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -18,6 +17,7 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
 )
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
