@@ -72,7 +72,7 @@ class BlockingConnection:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._framer = Framer()
         self._has_asked_for_notices = False
-        self._response: Frame | None = None
+        self._responses: list[Frame] = []
         self._deadline = -math.inf
 
     @classmethod
@@ -97,22 +97,21 @@ class BlockingConnection:
 
     def exchange(self, head: bytes, body: bytes, deadline: float) -> Frame | ClientError:
         """Send a request, and return its response or the reason why there is none. **Blocks**."""
-        self._deadline, self._response = deadline, None
+        self._deadline, response = deadline, None
         if len(body) > progress.ASK_AFTER_BYTES and not self._has_asked_for_notices:
             head, self._has_asked_for_notices = progress.NOTICE + head, True
         try:
             self._write(head + body[:WRITE_BYTES])
             for start in range(WRITE_BYTES, len(body), WRITE_BYTES):
                 self._write(memoryview(body)[start : start + WRITE_BYTES])
-            while self._response is None:
+            while not self._responses:
                 self._wait(is_writing=False)
                 self._read()
-            return self._response
+            return (response := self._responses.pop())
         except _Failed as failure:
-            self._response = None  # The request may be incomplete.
             return failure.error
         finally:
-            if self._response is None:
+            if response is None:
                 reset_on_close(self._socket)
                 self.close()
 
@@ -160,7 +159,7 @@ class BlockingConnection:
             raise self._broken(error) from error
         for frame in frames:
             if frame.opaque == OPAQUE:
-                self._response = frame
+                self._responses.append(frame)
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
         self._incoming.write(data)
