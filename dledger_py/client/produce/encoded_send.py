@@ -11,6 +11,7 @@ from dledger_py.client.errors import SendUncertain
 from dledger_py.client.messages import Outgoing, Receipt, checked_topic
 from dledger_py.client.produce.message_properties import (
     DURATION_PROPERTIES,
+    delay_properties,
     idempotency_properties,
     render_properties,
     with_delay,
@@ -95,7 +96,7 @@ def encode_send(
             properties, priority, lite_topic, group=group, queue=queue, delay=delay
         )
     if delay is not None:
-        properties = with_delay(properties or {}, delay)
+        properties = with_delay(properties, delay) if properties else delay_properties(delay)
     if idempotency_key is not None:
         properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
     encoded = EncodedSend(

@@ -19,9 +19,8 @@ See also: `merged_sends` builds the batches.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 import anyio
 from attrs import define, field
@@ -158,13 +157,18 @@ class _Backlog:
             send.finish(ClientClosed() if send.request is None else SendUncertain(*message))
 
 
-class Claim(NamedTuple):
+@define(eq=False)
+class Claim:
     """A thread's request for the turn of a message group."""
 
     key: _Key
     timeout_s: float
-    backlog: _Backlog
-    """The backlog that the event loop adopts if another send arrives meanwhile."""
+    _backlog: _Backlog | None = None
+
+    def backlog(self) -> _Backlog:
+        """Return the sends that wait for this one. Only the event loop may call this."""
+        self._backlog = self._backlog or _Backlog(inf)
+        return self._backlog
 
 
 class KeyOrder:
@@ -194,7 +198,7 @@ class KeyOrder:
         deadline = self._now() + timeout_s
         backlog = self._backlogs[key] = _Backlog(deadline)
         if (claim := self._claims.pop(key, None)) is not None:
-            backlog = self._backlogs[key] = claim.backlog
+            backlog = self._backlogs[key] = claim.backlog()
             backlog.latest_deadline = backlog.claimed_until = self._now() + claim.timeout_s
             return await self._wait(key, encoded, timeout_s)
         try:
@@ -206,7 +210,7 @@ class KeyOrder:
     def claim_for(self, encoded: EncodedSend, timeout_s: float) -> Claim | None:
         """Return a new claim for a thread's send, or None if the send does not take turns."""
         key = _key_of(encoded)
-        return None if key is None else Claim(key, timeout_s, _Backlog(inf))
+        return None if key is None else Claim(key, timeout_s)
 
     def try_acquire(self, claim: Claim) -> bool:
         """Check whether the thread may send. Either way, it must `release` the claim.
@@ -219,7 +223,7 @@ class KeyOrder:
     def release(self, claim: Claim, call_in_loop: Callable[[Callable[[], None]], None]) -> None:
         """End a thread's turn. This involves the event loop only if a send is waiting there."""
         if self._claims.pop(claim.key, None) is None:
-            call_in_loop(partial(self._pass_turn, claim.key, claim.backlog))
+            call_in_loop(lambda: self._pass_turn(claim.key, claim.backlog()))
 
     def _pass_turn(self, key: _Key, backlog: _Backlog) -> None:
         if backlog.turn is None or self._pool.is_closing:

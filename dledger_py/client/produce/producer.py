@@ -184,7 +184,7 @@ class Producer:
         if attempts.failures:  # A refusal is not recorded, because the next attempt meets it again.
             await self._pause(encoded.topic, route, attempts, deadline)
         sending = self._send_now(encoded, deadline - self._now(), attempts)
-        return await (sending if claim is None else claim.backlog.lead(sending, attempts, deadline))
+        return await (claim.backlog().lead(sending, attempts, deadline) if claim else sending)
 
     async def _send_now(self, encoded: EncodedSend, timeout_s: float, attempts: Attempts) -> Stored:
         deadline = self._now() + timeout_s

@@ -48,6 +48,8 @@ def by_idempotency_key(queues: Sequence[Queue], key: str) -> Queue:
     numbers of queues, and a new broker group takes only its own share of the keys.
     """
     brokers = {queue.broker for queue in queues}
+    if len(brokers) == 1:
+        return by_key(queues, key)
     broker = max(brokers, key=lambda name: blake2b(f"{name}\0{key}".encode()).digest())
     return by_key([queue for queue in queues if queue.broker == broker], key)
 
