@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final, Literal
 
 from attrs import frozen
+from zlib_ng import zlib_ng
 
 from dledger_py.remoting.wire.message import COMPRESSED, COMPRESSION_TYPE_MASK
 
@@ -116,7 +117,7 @@ def _library(module: str) -> Any:
 
 
 def _compress_zlib(body: bytes) -> bytes:
-    return zlib.compress(body, ZLIB_LEVEL)
+    return zlib_ng.compress(body, ZLIB_LEVEL)  # It writes zlib's format twice as fast.
 
 
 def _decompress_zlib(body: bytes, count: int) -> tuple[bytes, bool]:
