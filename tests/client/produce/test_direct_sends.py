@@ -191,7 +191,7 @@ def test_a_send_waits_for_the_earlier_one_of_its_group_on_the_other_path(
         servers.wait_for(lambda: held)
         mq._direct = direct
         second = threads.submit(mq.send, "t", b"second", group="key")
-        servers.portal.call(wait_until, is_waiting)
+        servers.portal.call(wait_until, lambda: is_waiting() or second.done())
         mq.send("t", b"other", group="other")
         ((peer, frame),) = held
         answer = encode_response(frame, response) if response else broker.store_one(peer, frame)
