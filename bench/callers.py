@@ -148,6 +148,7 @@ def _compare_sends(run: Run, load: str, clients: Sequence[Client]) -> None:
     for sends, rounds in zip(SENDS[load], results, strict=True):
         (cpu_us, rate), ratio = medians(rounds), median_ratio(rounds, results[0])
         table.add(sends.name, cpu_us, ratio, rate)
+        table.show_progress()
         if sends.has_goal:
             _add_goal(run, f"CPU time of a send: {sends.name} / plain", ratio, SEND_RATIO_MAX)
 
