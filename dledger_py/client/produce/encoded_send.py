@@ -11,6 +11,7 @@ from dledger_py.client.errors import SendUncertain
 from dledger_py.client.messages import Outgoing, Receipt, checked_topic
 from dledger_py.client.produce.message_properties import (
     DURATION_PROPERTIES,
+    delay_properties,
     idempotency_properties,
     render_properties,
     with_delay,
@@ -53,6 +54,11 @@ class EncodedSend:
     has_priority: bool = False
     """Whether the caller passed `priority=`. A forwarded message may merely have the property."""
 
+    @property
+    def has_group(self) -> bool:
+        """Whether the message has a message group or a lite topic."""
+        return self.key is not None and self.is_ordered
+
     def property_texts(self) -> list[str]:
         """Return the encoded properties of each message."""
         if self.code == RequestCode.SEND_BATCH_MESSAGE:
@@ -90,7 +96,7 @@ def encode_send(
             properties, priority, lite_topic, group=group, queue=queue, delay=delay
         )
     if delay is not None:
-        properties = with_delay(properties or {}, delay)
+        properties = with_delay(properties, delay) if properties else delay_properties(delay)
     if idempotency_key is not None:
         properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
     encoded = EncodedSend(
