@@ -3,9 +3,9 @@
 import json
 import os
 import sys
-from collections.abc import AsyncIterable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import partial
 
 import click
 
@@ -113,29 +113,31 @@ def consume(
         )
         confirm("Skip these messages?", purpose="skip these messages")
 
-    async def run(client: Client) -> None:
+    write = partial(_write, verbose=verbose, as_json=as_json)
+
+    async def read(client: Client) -> None:
         remaining = count
-        if group is None:
-            message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
-                client,
-                topic,
-                start=start if isinstance(start, datetime) else _TAIL_STARTS[start],
-                selection=selection,
-                to_the_end=stored,
-                on_failure=_report_failure,
-            )
-        else:
-            subscription = {topic: selection}
-            message_source = client.consumer(group, subscription, from_=start, ordered=False)
-        async with message_source as messages:
-            async for message in messages:
-                _print(message, verbose=verbose, as_json=as_json)
-                if group is not None:
-                    message.ack()
-                if remaining is not None:
-                    remaining -= 1
-                    if not remaining:
-                        return
+        async with open_tail(
+            client,
+            topic,
+            start=start if isinstance(start, datetime) else _TAIL_STARTS[start],
+            selection=selection,
+            to_the_end=stored,
+            on_failure=_report_failure,
+        ) as batches:
+            async for batch in batches:
+                write(batch[:remaining])
+                if remaining is not None and (remaining := remaining - len(batch)) <= 0:
+                    return
+
+    async def receive(client: Client, group: str) -> None:
+        remaining = count
+        async with client.consumer(group, {topic: selection}, from_=start, ordered=False) as source:
+            async for message in source:
+                write([message])
+                message.ack()
+                if remaining is not None and not (remaining := remaining - 1):
+                    return
 
     if group is None:  # A consumer finds the queues of a broker group that returns.
         report_missing_hosts(topic)
@@ -143,7 +145,7 @@ def consume(
             hint(f"some queues are not read: {describe_missing(missing)}")
     try:
         with usage_errors():
-            run_client(run)
+            run_client(read if group is None else partial(receive, group=group))
     except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -166,20 +168,33 @@ def _report_failure(error: ClientError) -> None:
     click.echo(f"dledger: {error}; retrying", err=True)
 
 
-def _print(message: Message, *, verbose: bool, as_json: bool) -> None:
+def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None:
+    """Print messages, and return once the operating system has all of their output."""
     if as_json:
-        print(json.dumps(message_as_json(message), ensure_ascii=False), flush=True)
+        documents = (json.dumps(message_as_json(each), ensure_ascii=False) for each in messages)
+        print("\n".join(documents), flush=True)
         return
+    bodies = [body_bytes(message).removesuffix(b"\n") for message in messages]
+    if sys.stdout.isatty():  # Other programs receive the bytes unchanged.
+        bodies = [
+            _encoded(*body.decode("utf-8", "backslashreplace").split("\n")) for body in bodies
+        ]
     if verbose:
-        location = f"{message.queue.broker}/{message.queue.queue_id}@{message.queue_offset}"
-        print(
-            printable(f"{location}  {message.tag or '-'}  {' '.join(message.keys) or '-'}"),
-            end="  ",
-        )
-    for line in body_bytes(message).removesuffix(b"\n").split(b"\n"):
-        if sys.stdout.isatty():
-            print(printable(line.decode("utf-8", "backslashreplace")))
-        else:  # Other programs receive the bytes unchanged.
-            sys.stdout.flush()
-            sys.stdout.buffer.write(line + b"\n")
-    sys.stdout.flush()
+        bodies = [
+            _encoded(_heading(message)) + body
+            for message, body in zip(messages, bodies, strict=True)
+        ]
+    output = memoryview(b"\n".join([*bodies, b""]))
+    while output:  # An unbuffered stream may accept only a part.
+        output = output[sys.stdout.buffer.write(output) :]
+    sys.stdout.buffer.flush()
+
+
+def _heading(message: Message) -> str:
+    location = f"{message.queue.broker}/{message.queue.queue_id}@{message.queue_offset}"
+    return f"{location}  {message.tag or '-'}  {' '.join(message.keys) or '-'}  "
+
+
+def _encoded(*lines: str) -> bytes:
+    """Return untrusted lines in the output's encoding, without their control characters."""
+    return "\n".join(map(printable, lines)).encode(sys.stdout.encoding, "backslashreplace")

@@ -3,19 +3,21 @@
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from datetime import timedelta
 from functools import partial
+from itertools import batched
 from typing import Final
 
 import click
 import trio
+from attrs import define, field
 
 from dledger_py.cli.options.connection import key_file_option, name_servers_option, run_client
 from dledger_py.cli.options.declarations import JSON, usage_errors
 from dledger_py.cli.options.quantities import Duration, Integer
 from dledger_py.cli.terminal.output import hint, print_result
-from dledger_py.client import Client, ClientError, Receipt
+from dledger_py.client import Client, ClientError, Outgoing, Receipt, SendRefused
 from dledger_py.readers.text_files import NotText
 from dledger_py.readers.text_lines import LineSplitter
 from dledger_py.values.durations import format_duration
@@ -23,6 +25,9 @@ from dledger_py.values.times import format_time
 
 IN_FLIGHT_MAX: Final = 64
 """The maximum number of sends in flight. A higher limit does not increase throughput."""
+
+BATCH_LINES_MAX: Final = 256
+"""The limit on a batch. A quota admits a batch whole, and then makes other sends wait."""
 
 DELAY_DAYS_MAX: Final = 36_500
 """The maximum delay, which keeps the delivery time within the range of `datetime`.
@@ -123,8 +128,18 @@ def send(
             lite_topic=lite_topic,
             idempotency_key=idempotency_key,
         )
+
+        async def send_batch(bodies: Sequence[bytes]) -> object:
+            batch = [
+                Outgoing(body=each, tag=tag, keys=keys, properties=property_values)
+                for each in bodies
+            ]
+            return await client.send_batch(topic, batch, group=group)
+
         if lines:
-            return await _send_lines(send_body, 1 if group or lite_topic else IN_FLIGHT_MAX)
+            fits_batches = group and delay is None and priority is None and lite_topic is None
+            sender = _LineSender(send_body, send_batch if fits_batches else None)
+            return await sender.send_input(1 if group or lite_topic else IN_FLIGHT_MAX)
         if body is None or body == "-":
             return await send_body(sys.stdin.buffer.read())
         # Send exactly the bytes of the argument.
@@ -156,8 +171,8 @@ def run_sender[T](send: Callable[[Client], Awaitable[T]]) -> T:
         return run_client(send)
 
 
-async def input_lines() -> AsyncIterator[bytes]:
-    """Yield the lines of standard input as they arrive.
+async def input_lines() -> AsyncIterator[list[bytes]]:
+    """Yield the lines of standard input as they arrive, and those of one read together.
 
     This function bypasses `sys.stdin`'s buffer. If a thread were still blocked on that buffer after
     Ctrl-C, the interpreter would abort.
@@ -170,50 +185,71 @@ async def input_lines() -> AsyncIterator[bytes]:
         data = await trio.to_thread.run_sync(
             os.read, sys.stdin.fileno(), READ_BYTES, abandon_on_cancel=True
         )
-        for line in splitter.feed(data):
-            if not warned and b"\0" in line:
-                hint(
-                    "a line contains NUL bytes and is sent unchanged; for binary data, omit --lines"
-                )
-                warned = True
-            yield line
+        lines = splitter.feed(data)
+        if not warned and any(b"\0" in line for line in lines):
+            hint("a line contains NUL bytes and is sent unchanged; for binary data, omit --lines")
+            warned = True
+        yield lines
         if not data:
             return
 
 
-async def _send_lines(send_body: Callable[[bytes], Awaitable[Receipt]], in_flight: int) -> int:
-    """Send each non-empty line, and return the number of acknowledged messages.
+@define(eq=False)
+class _LineSender:
+    """Sends each non-empty line of standard input as a message."""
 
-    **Raises** the first failure, after all sends in flight have finished.
-    """
-    sent_count = 0
-    failures: list[ClientError | ValueError] = []
-    slots = trio.Semaphore(in_flight)
+    _send_body: Callable[[bytes], Awaitable[object]]
+    _send_batch: Callable[[Sequence[bytes]], Awaitable[object]] | None
+    """Sends lines that arrive together and must keep their order, so they share a round trip."""
+    _sent_count: int = field(default=0, init=False)
 
-    async def send_line(content: bytes) -> None:
-        nonlocal sent_count
-        try:
-            await send_body(content)
-            sent_count += 1
-        except (ClientError, ValueError) as error:
-            failures.append(error)
-            read_scope.cancel()
-        finally:
-            slots.release()
+    async def send_input(self, in_flight: int) -> int:
+        """Return the number of acknowledged messages.
 
-    async with trio.open_nursery() as nursery:
-        with trio.CancelScope() as read_scope:  # A failure cancels the wait for the next line.
+        **Raises** the first failure, after all sends in flight have finished.
+        """
+        failures: list[ClientError | ValueError] = []
+        slots = trio.Semaphore(in_flight)
+
+        async def send_part(bodies: Sequence[bytes]) -> None:
             try:
-                async for line in input_lines():
-                    if content := line.rstrip(b"\r\n"):
-                        await slots.acquire()
-                        nursery.start_soon(send_line, content)
-            except NotText as error:
+                await self._send(bodies)
+            except (ClientError, ValueError) as error:
                 failures.append(error)
-    if failures:
-        click.echo(f"dledger: {sent_count} lines were sent before this error:", err=True)
-        raise failures[0]
-    return sent_count
+                read_scope.cancel()
+            finally:
+                slots.release()
+
+        async with trio.open_nursery() as nursery:
+            with trio.CancelScope() as read_scope:  # A failure cancels the wait for the next line.
+                try:
+                    async for lines in input_lines():
+                        bodies = filter(None, (line.rstrip(b"\r\n") for line in lines))
+                        size = BATCH_LINES_MAX if self._send_batch else 1
+                        for part in batched(bodies, size, strict=False):
+                            await slots.acquire()
+                            nursery.start_soon(send_part, part)
+                except NotText as error:
+                    failures.append(error)
+        if failures:
+            click.echo(f"dledger: {self._sent_count} lines were sent before this error:", err=True)
+            raise failures[0]
+        return self._sent_count
+
+    async def _send(self, bodies: Sequence[bytes]) -> None:
+        if self._send_batch is not None and len(bodies) > 1:
+            try:
+                await self._send_batch(bodies)
+            except (SendRefused, ValueError) as error:
+                if isinstance(error, SendRefused) and error.retryable:
+                    raise
+                self._send_batch = None  # One line is at fault, or the topic accepts no batches.
+            else:
+                self._sent_count += len(bodies)
+                return
+        for body in bodies:
+            await self._send_body(body)
+            self._sent_count += 1
 
 
 def _parse_property(text: str) -> tuple[str, str]:

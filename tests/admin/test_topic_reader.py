@@ -33,7 +33,7 @@ class OneQueue:
     async def search_offset(self, topic: str, queue_id: int, at: datetime, *, broker: str) -> int:
         return 0
 
-    async def pull(self, topic: str, queue_id: int, offset: int, **_: Any) -> SimpleNamespace:
+    async def pull(self, topic, queue_id, offset, _count, **_: Any) -> SimpleNamespace:
         if self._refusal is not None:
             raise self._refusal
         message = SimpleNamespace(queue_offset=offset)

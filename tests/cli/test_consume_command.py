@@ -1,6 +1,12 @@
-"""Tests of what `dledger consume` does to a consumer group."""
+"""Tests of what `dledger consume` writes, and of what it does to a consumer group."""
+
+import io
+import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+
+from dledger_py.client import sync
 
 
 @pytest.mark.parametrize("selection", [("--tag", "paid"), ("--sql", "TAGS = 'paid'")])
@@ -16,3 +22,79 @@ def test_a_filter_skips_a_groups_messages_only_if_forced(rocketmq, dledger, monk
     assert "--force" in refused.err
     assert "refunded\n" == dledger(*consume).out
     assert "paid\n" == dledger(*consume, *selection, "--force").out
+
+
+class Output(io.RawIOBase):
+    """The file behind standard output. It accepts at most 1,000 bytes per write."""
+
+    def __init__(self, *, is_terminal=False, on_write=lambda: None):
+        self.writes, self.is_terminal, self.on_write = [], is_terminal, on_write
+
+    def writable(self):
+        return True
+
+    def isatty(self):
+        return self.is_terminal
+
+    def write(self, data):
+        self.on_write()
+        self.writes.append(bytes(data[:1000]))
+        return len(self.writes[-1])
+
+
+@pytest.fixture
+def consume(rocketmq, dledger, monkeypatch):
+    """Return a function that stores some bodies, and consumes them into an `Output`."""
+
+    def consume(bodies, output, *options, is_buffered=True):
+        with sync.connect(rocketmq.address) as client:
+            client.send_batch("Orders", bodies, queue=0)
+        stream = io.TextIOWrapper(io.BufferedWriter(output) if is_buffered else output, "utf-8")
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", stream)
+            try:
+                dledger("consume", "Orders", "--from", "first", *options, "-n", rocketmq.address)
+            finally:
+                output.on_write = lambda: None
+                writes = list(output.writes)
+                stream.close()
+        return writes
+
+    return consume
+
+
+def test_the_messages_of_a_response_are_written_together_and_immediately(rocketmq, consume):
+    def send_more():
+        with sync.connect(rocketmq.address) as client:
+            client.send_batch("Orders", ["late", "surplus"], queue=0)
+
+    with ThreadPoolExecutor(1) as thread:
+        output = Output(on_write=lambda: output.writes or thread.submit(send_more).result())
+
+        writes = consume([b"a", b"b\nc\n"], output, "-c", "3")
+
+    assert [b"a\nb\nc\n", b"late\n"] == writes
+
+
+def test_unbuffered_output_is_complete(consume):
+    writes = consume([b"\xff" * 1500], Output(), "--stored", is_buffered=False)
+
+    assert b"\xff" * 1500 + b"\n" == b"".join(writes)
+
+
+def test_a_terminal_receives_no_control_characters(consume):
+    (written,) = consume([b"\x1b[2J\n\xff"], Output(is_terminal=True), "--stored", "-v")
+
+    assert written.decode().endswith("/0@0  -  -  \ufffd[2J\n\\xff\n")
+
+
+def test_a_message_that_could_not_be_written_is_not_acknowledged(consume):
+    def fill_the_disk():
+        if output.writes:
+            raise OSError(28, "No space left on device")
+
+    output = Output(on_write=fill_the_disk)
+    with pytest.raises(OSError, match="No space"):
+        consume(["a", "b"], output, "-g", "billing")
+
+    assert [b"b\n"] == consume(["c"], Output(), "-g", "billing", "-c", "1")

@@ -4,7 +4,7 @@ See also: `queue_browser` looks up individual messages, and
 docs/decisions/original-topic-permissions.md explains the difference.
 """
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from datetime import datetime
 from typing import Final
@@ -24,6 +24,9 @@ from dledger_py.values.tag_filters import check_tag_filter
 LONG_POLL_TIMEOUT_S: Final = 15.0
 """How long a broker suspends a pull while it waits for the next message."""
 
+PULL_MESSAGES_MAX: Final = 256
+"""The most that our brokers return for one pull. They also limit its size."""
+
 RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a failed read, for example after the queue's leader has failed."""
 
@@ -37,16 +40,26 @@ _EPOCH: Final = as_datetime(0)
 
 
 async def read_range(
+    client: Client, queue: Queue, offset: int, end: int, *, tags: Selection = "*"
+) -> AsyncGenerator[Message]:
+    """Yield the messages of *queue* from *offset* up to, but not including, *end*."""
+    async with aclosing(_read_batches(client, queue, offset, end, tags=tags)) as batches:
+        async for batch in batches:
+            for message in batch:
+                yield message
+
+
+async def _read_batches(
     client: Client,
     queue: Queue,
     offset: int,
     end: int | None,
     *,
-    tags: Selection = "*",
+    tags: Selection,
     on_failure: Callable[[ClientError], object] | None = None,
     turns: anyio.Semaphore | None = None,
-) -> AsyncGenerator[Message]:
-    """Yield the messages of *queue* from *offset* up to, but not including, *end*.
+) -> AsyncGenerator[Sequence[Message]]:
+    """Like `read_range`, but yield the messages of each response together.
 
     If *end* is None, wait for new messages indefinitely. With *on_failure*, an error that may be
     temporary is reported to that function instead of being raised, and the read is retried.
@@ -60,13 +73,13 @@ async def read_range(
                     queue.topic,
                     queue.queue_id,
                     offset,
+                    PULL_MESSAGES_MAX if end is None else min(end - offset, PULL_MESSAGES_MAX),
                     broker=queue.broker,
                     tags=tags,
                     wait_s=wait_s,
                 )
-                for message in result.messages:
-                    if end is None or message.queue_offset < end:
-                        yield message
+                if batch := [m for m in result.messages if end is None or m.queue_offset < end]:
+                    yield batch
         except ClientError as error:
             if on_failure is None or _is_permanent(error):
                 raise
@@ -117,12 +130,12 @@ async def open_tail(
     selection: Selection = "*",
     to_the_end: bool = False,
     on_failure: Callable[[ClientError], object],
-) -> AsyncIterator[MemoryObjectReceiveStream[Message]]:
-    """Yield a stream of the topic's messages. If *start* is None, only new ones are included.
+) -> AsyncIterator[MemoryObjectReceiveStream[Sequence[Message]]]:
+    """Yield a stream of the topic's messages, in the batches in which they arrive.
 
-    The messages of each queue arrive in order. If *to_the_end* is true, the stream ends after the
-    messages that are already stored. If a queue cannot be read, *on_failure* is called and the read
-    is retried.
+    The messages of each queue arrive in order. If *start* is None, only new ones are included. If
+    *to_the_end* is true, the stream ends after the messages that are already stored. If a queue
+    cannot be read, *on_failure* is called and the read is retried.
 
     **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if authentication
     fails, or ResponseError if a broker rejects the filter, or ValueError for a suspicious one.
@@ -132,13 +145,13 @@ async def open_tail(
     queues = await available_queues(client, topic)
     starts = {queue: await _offset_at(client, queue, start) for queue in queues}
     ends = {queue: await _offset_at(client, queue, None) for queue in queues if to_the_end}
-    sender, receiver = anyio.create_memory_object_stream[Message]()
+    sender, receiver = anyio.create_memory_object_stream[Sequence[Message]]()
     rejections: list[ClientError] = []
     read_scope = anyio.CancelScope()
     turns = {queue.broker: anyio.Semaphore(BACKLOG_READS_MAX) for queue in queues}
 
-    async def forward(queue: Queue, stream: MemoryObjectSendStream[Message]) -> None:
-        messages = read_range(
+    async def forward(queue: Queue, stream: MemoryObjectSendStream[Sequence[Message]]) -> None:
+        batches = _read_batches(
             client,
             queue,
             starts[queue],
@@ -147,10 +160,10 @@ async def open_tail(
             on_failure=on_failure,
             turns=turns[queue.broker],
         )
-        async with stream, aclosing(messages):
+        async with stream, aclosing(batches):
             try:
-                async for message in messages:
-                    await stream.send(message)
+                async for batch in batches:
+                    await stream.send(batch)
             except ClientError as error:
                 rejections.append(error)
                 read_scope.cancel()

@@ -109,6 +109,8 @@ def print_json(document: Any) -> None:
 
 def printable(text: str) -> str:
     """Replace control characters in untrusted text so that a terminal cannot interpret them."""
+    if text.isprintable():
+        return text
     return "".join(character if character.isprintable() else "\ufffd" for character in text)
 
 
