@@ -3,8 +3,7 @@
 Invariants:
 - Queries try the name servers in order until one responds. Changes are sent to all name servers,
   because name servers do not communicate with each other.
-- Brokers are queried in parallel, and each request uses a separate connection that is closed after
-  the response. Administrative requests are rare, and a broker that hangs must not delay the others.
+- Brokers are queried in parallel, so that a broker that hangs does not delay the others.
 - A request goes to the broker group's stable address if it has one. Otherwise it goes to the
   leader. If there is no leader, any member is used. Only the methods in the `members` module need
   to reach individual members.
@@ -15,14 +14,20 @@ See also: `admin` adds the methods that call those modules.
 """
 
 import logging
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.quotas import QuotaAdmin
 from dledger_py.admin.broker_groups.lost_chunks import ChunkAdmin
-from dledger_py.admin.consumers.subscriptions import SubscriptionAdmin, connected_consumers
+from dledger_py.admin.consumers.subscriptions import (
+    SubscriptionAdmin,
+    connected_consumers,
+    readers_at,
+)
 from dledger_py.admin.costs.check import require_harmless
 from dledger_py.admin.records import (
     GroupProgress,
@@ -30,8 +35,8 @@ from dledger_py.admin.records import (
     QueueState,
     UnknownName,
 )
-from dledger_py.admin.requests.config_tables import read_group_names
-from dledger_py.admin.requests.missing_groups import GroupsMissing, report_missing
+from dledger_py.admin.requests.config_tables import read_group_names, read_topics
+from dledger_py.admin.requests.missing_groups import report_missing
 from dledger_py.admin.requests.requester import (
     absent_groups,
     ask,
@@ -50,7 +55,6 @@ from dledger_py.admin.requests.requester import (
 from dledger_py.admin.sites.sites import SiteAdmin
 from dledger_py.client.errors import (
     ClientError,
-    NoRoute,
 )
 from dledger_py.remoting.commands.operations import (
     GetConsumeStats,
@@ -116,10 +120,18 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
         """Return a (cluster, topic, consumer groups) tuple for every topic in every cluster."""
+        brokers, hosts = await self.broker_groups(), defaultdict[str, list[str]](list)
+        addresses = list(map(preferred_address, brokers))
+        tables = await map_concurrently(addresses, partial(read_topics, self))
+        for address, table in zip(addresses, tables, strict=True):
+            for topic in table:
+                hosts[topic].append(address)
         rows = []
-        for cluster in sorted({group.cluster for group in await self.broker_groups()}):
+        for cluster in sorted({group.cluster for group in brokers}):
             topics = sorted(await self.topic_list(cluster=cluster))
-            groups = await map_concurrently(topics, self._groups_of_topic)
+            groups = await map_concurrently(
+                topics, lambda name: readers_at(self, hosts[name], name)
+            )
             rows += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
         return tuple(rows)
 
@@ -315,40 +327,7 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """
         groups = await self.broker_groups(cluster, topic=topic)
-        addresses = [preferred_address(brokers) for brokers in groups]
-        request = GetConsumeStats(consumer_group=group, topic=topic)
-        responses = await ask_each_for(self, addresses, request, ConsumeStats)
-        found = await map_concurrently(addresses, lambda at: connected_consumers(self, at, group))
-        connections = [consumers or ConsumerConnections() for consumers in found]
-        idle_topics = _idle_topics(responses, connections)
-        # A group that reads the topic nowhere is shown with the backlog that it would have.
-        responses = tuple(stats for stats in responses if not stats.is_unread) or responses
-        queues = [item for stats in responses for item in stats.offset_table.items()]
-        online = {client.client_id for result in connections for client in result.connection_set}
-        if not queues and not online:
-            suffix = "" if topic is None else f" in topic {topic!r}"
-            raise UnknownName(f"consumer group {group!r} has no offsets or consumers{suffix}")
-        return GroupProgress(
-            group=group,
-            queues=tuple(
-                QueueLag(
-                    topic=queue.topic,
-                    broker_name=queue.broker_name,
-                    queue_id=queue.queue_id,
-                    broker_offset=progress.broker_offset,
-                    consumer_offset=progress.consumer_offset,
-                    pull_offset=progress.pull_offset,
-                    last_ms=progress.last_timestamp,
-                    priority=progress.priority,
-                    gaps=progress.gaps or (),
-                )
-                for queue, progress in sorted(queues, key=lambda item: item[0])
-            ),
-            consume_tps=sum(stats.consume_tps for stats in responses),
-            online=len(online),
-            model=connections[0].message_model.name if online else "",
-            idle_topics=idle_topics,
-        )
+        return await progress_at(self, list(map(preferred_address, groups)), group, topic)
 
     # -- queries -----------------------------------------------------------------------------------
 
@@ -357,11 +336,44 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         request, none_code = GetTopic(topic=topic), ResponseCode.TOPIC_NOT_EXIST
         return await ask_for_optional(self, address, request, TopicConfig, none_code)
 
-    async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
-        try:
-            return await self.topic_readers(topic)
-        except NoRoute, GroupsMissing:  # It was deleted, or its groups have been reported.
-            return ()
+
+async def progress_at(
+    admin: BaseAdmin, addresses: Sequence[str], group: str, topic: str | None
+) -> GroupProgress:
+    """Like `BaseAdmin.consumer_progress`, for one address of each broker group."""
+    request = GetConsumeStats(consumer_group=group, topic=topic)
+    responses = await ask_each_for(admin, addresses, request, ConsumeStats)
+    found = await map_concurrently(addresses, lambda at: connected_consumers(admin, at, group))
+    connections = [consumers or ConsumerConnections() for consumers in found]
+    idle_topics = _idle_topics(responses, connections)
+    # A group that reads the topic nowhere is shown with the backlog that it would have.
+    responses = tuple(stats for stats in responses if not stats.is_unread) or responses
+    queues = [item for stats in responses for item in stats.offset_table.items()]
+    online = {client.client_id for result in connections for client in result.connection_set}
+    if not queues and not online:
+        suffix = "" if topic is None else f" in topic {topic!r}"
+        raise UnknownName(f"consumer group {group!r} has no offsets or consumers{suffix}")
+    return GroupProgress(
+        group=group,
+        queues=tuple(
+            QueueLag(
+                topic=queue.topic,
+                broker_name=queue.broker_name,
+                queue_id=queue.queue_id,
+                broker_offset=progress.broker_offset,
+                consumer_offset=progress.consumer_offset,
+                pull_offset=progress.pull_offset,
+                last_ms=progress.last_timestamp,
+                priority=progress.priority,
+                gaps=progress.gaps or (),
+            )
+            for queue, progress in sorted(queues, key=lambda item: item[0])
+        ),
+        consume_tps=sum(stats.consume_tps for stats in responses),
+        online=len(online),
+        model=connections[0].message_model.name if online else "",
+        idle_topics=idle_topics,
+    )
 
 
 async def topic_configs(

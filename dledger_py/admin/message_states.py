@@ -6,7 +6,7 @@ finds these records by their common unique id, and reports the one that matters 
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import groupby
@@ -120,18 +120,21 @@ async def counts(
 
     The result is None if a broker cannot count them, like RocketMQ's.
     """
-    return await _count(admin, GetMessageCounts(consumer_group=group, topic=topic), cluster)
+    addresses = map(preferred_address, await admin.broker_groups(cluster, topic=topic))
+    return await counts_at(admin, addresses, group, topic)
 
 
 async def scheduled(admin: BaseAdmin, topic: str) -> MessageCounts | None:
     """Count the delayed messages that have not reached a topic yet. See `counts` for None."""
-    return await _count(admin, GetMessageCounts(topic=topic), None)
+    addresses = map(preferred_address, await admin.broker_groups(topic=topic))
+    return await counts_at(admin, addresses, None, topic)
 
 
-async def _count(
-    admin: BaseAdmin, request: GetMessageCounts, cluster: str | None
+async def counts_at(
+    admin: BaseAdmin, addresses: Iterable[str], group: str | None, topic: str | None
 ) -> MessageCounts | None:
-    addresses = map(preferred_address, await admin.broker_groups(cluster, topic=request.topic))
+    """Like `counts` or, without a group, `scheduled`, for one address of each broker group."""
+    request = GetMessageCounts(consumer_group=group, topic=topic)
     try:
         parts = await ask_each_for(admin, addresses, request, MessageCounts)
     except AccessDenied:  # Apache's brokers deny the requests that they do not know.

@@ -15,6 +15,7 @@ from dledger_py.cli.admin.command_group import common_options
 from dledger_py.cli.options.broker_settings import broker_admin
 from dledger_py.cli.options.connection import (
     are_name_servers_given,
+    run_requests,
     security_options,
     selected_name_servers,
 )
@@ -122,7 +123,7 @@ def health(
                 report = await check()
         return report
 
-    report = trio.run(poll_health)
+    report = run_requests(poll_health)
     if as_json:
         print_json(_as_json(report))
     else:

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from dledger_py.admin import shared_connections
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
@@ -207,7 +208,7 @@ class _Dispatcher:
             ctx.fields = await read_form(ctx.request, self.sessions.token_of(ctx.cookie))
         if self.is_read_only and page not in _PUBLIC and ctx.request.scope["path"] in FORMS:
             raise Rejected("This console is read-only, so it cannot change anything.", 403)
-        async with self.limiter:
+        async with self.limiter, shared_connections():
             if page not in _PUBLIC:
                 await self._load_status(ctx)
             return await page(ctx)

@@ -1,5 +1,7 @@
 """Lists the consumer groups that read a topic, and unsubscribes them from it."""
 
+from collections.abc import Iterable
+
 from attrs import evolve, frozen
 
 from dledger_py.admin.costs.check import require_harmless
@@ -29,9 +31,7 @@ class SubscriptionAdmin(Requester):
         **Raises** NoRoute if the topic does not exist.
         """
         hosts = [host for host in await self.topic_hosts(topic) if cluster in (None, host.cluster)]
-        request = QueryTopicGroups(topic=topic)
-        lists = await ask_each_for(self, map(preferred_address, hosts), request, GroupList)
-        return tuple(sorted({group for readers in lists for group in readers.group_list}))
+        return await readers_at(self, map(preferred_address, hosts), topic)
 
     async def unsubscribe(
         self,
@@ -63,6 +63,12 @@ class SubscriptionAdmin(Requester):
             reply.header.unconsumed_messages for reply in replies if reply.header.is_subscribed
         ]
         return sum(counts) if counts else None
+
+
+async def readers_at(requester: Requester, addresses: Iterable[str], topic: str) -> tuple[str, ...]:
+    """Like `SubscriptionAdmin.topic_readers`, for one address of each of the topic's hosts."""
+    lists = await ask_each_for(requester, addresses, QueryTopicGroups(topic=topic), GroupList)
+    return tuple(sorted({group for readers in lists for group in readers.group_list}))
 
 
 async def connected_consumers(

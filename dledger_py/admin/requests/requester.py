@@ -39,6 +39,7 @@ from dledger_py.admin.requests.missing_groups import (
     report_missing,
     unrouted_groups,
 )
+from dledger_py.admin.requests.shared_connections import borrow
 from dledger_py.client import Client, connect
 from dledger_py.client.cluster_choice import Cluster, choose_cluster
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
@@ -95,20 +96,22 @@ async def map_concurrently[ItemT, ResultT](
     **Raises** the error of the first item that failed.
     """
     item_list = list(items)
+    if len(item_list) == 1:  # Most clusters have one broker group, and a task costs half a request.
+        return (await fn(item_list[0]),)
     results: dict[int, ResultT] = {}
     failures: dict[int, ClientError] = {}
-    limit = anyio.CapacityLimiter(PARALLEL_REQUESTS_MAX)
+    remaining = enumerate(item_list)
 
-    async def run_item(number: int, item: ItemT) -> None:
-        async with limit:
+    async def work() -> None:
+        for number, item in remaining:
             try:
                 results[number] = await fn(item)
             except ClientError as error:
                 failures[number] = error
 
     async with anyio.create_task_group() as tasks:
-        for number, item in enumerate(item_list):
-            tasks.start_soon(run_item, number, item)
+        for _ in item_list[:PARALLEL_REQUESTS_MAX]:
+            tasks.start_soon(work)
     if failures:
         raise failures[min(failures)]
     return tuple(results[number] for number in range(len(item_list)))
@@ -503,7 +506,9 @@ class Requester:
         timeout_s: float,
     ) -> Reply[HeaderT]:
         deadline = anyio.current_time() + timeout_s
-        async with self._connect_to(address, timeout_s) as connection:
+        # A short timeout must not abort the connection of a request that may take longer.
+        key = address, timeout_s, self._credentials, self._context
+        async with borrow(key, partial(self._connect_to, address, timeout_s)) as connection:
             timeout_s = deadline - anyio.current_time()
             try:
                 return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
@@ -525,7 +530,7 @@ async def ask[HeaderT: Header | None](
     accept: Collection[int] = (ResponseCode.SUCCESS,),
     timeout_s: float | None = None,
 ) -> Reply[HeaderT]:
-    """Send one request to one server over a new connection, and return the response.
+    """Send one request to one server, and return the response.
 
     **Raises** ResponseError if the response code is not in *accept*.
 

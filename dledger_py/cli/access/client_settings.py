@@ -5,12 +5,11 @@ from collections.abc import Iterable
 from typing import Final
 
 import click
-import trio
 from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.cli.access.command_group import AccessTarget, access, with_target
-from dledger_py.cli.options.connection import selected_cluster, selected_key_file
+from dledger_py.cli.options.connection import run_requests, selected_cluster, selected_key_file
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
 from dledger_py.cli.terminal.output import print_result
@@ -55,7 +54,7 @@ def read_client_settings(target: AccessTarget, client: str | None) -> ClientSett
     cluster = selected_cluster(target.key_file)
     addresses: Iterable[str] = cluster.name_servers
     if client == "grpc":
-        addresses = trio.run(_grpc_endpoints, target)
+        addresses = run_requests(_grpc_endpoints, target)
     if client == "go":
         addresses = map(_as_go_accepts, addresses)
     return ClientSettings(client, cluster, ";".join(addresses))

@@ -1,19 +1,18 @@
 """Options and helpers shared by the `dledger access` commands."""
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import click
-import trio
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.admin import Admin
 from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.admin.misspellings import suggesting_names
-from dledger_py.cli.options.connection import name_servers_option
+from dledger_py.cli.options.connection import name_servers_option, run_requests
 from dledger_py.cli.options.declarations import usage_errors
 from dledger_py.cli.terminal.output import Field, as_document, print_json, print_records, printable
 from dledger_py.cli.terminal.partial_results import naming_missing_groups
@@ -48,7 +47,7 @@ class AccessTarget:
 
     def run[T](self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Call a method of `admin` for this cluster, and return the result."""
-        return trio.run(partial(method, *arguments, **options, cluster=self.cluster))
+        return run_requests(method, *arguments, **options, cluster=self.cluster)
 
 
 def with_target(command: Callable[..., None]) -> Callable[..., None]:

@@ -3,7 +3,6 @@
 from collections.abc import Collection
 
 import click
-import trio
 
 from dledger_py.admin.access.key_rotation import KeyRotation, Purpose, authority_list
 from dledger_py.cli.access.command_group import access
@@ -11,6 +10,7 @@ from dledger_py.cli.admin.command_group import new_admin
 from dledger_py.cli.options.connection import (
     key_file_option,
     name_servers_option,
+    run_requests,
     selected_key_file,
 )
 from dledger_py.cli.options.declarations import JSON, usage_errors
@@ -57,7 +57,7 @@ def rotate_key(authority: bool, finish: bool, without: tuple[str, ...], as_json:
         admin=new_admin(), path=path, without=without, report=hint, approve=_approve
     )
     with usage_errors():
-        keys = trio.run(rotation.run, Purpose.SWITCH_AUTHORITY if finish else purpose)
+        keys = run_requests(rotation.run, Purpose.SWITCH_AUTHORITY if finish else purpose)
     lines = [f"rotated the cluster key in {path}; replace every other copy that you keep"]
     if len(keys.authorities) > 1:
         lines.append(

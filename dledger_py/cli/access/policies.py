@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-import trio
 
 from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
 from dledger_py.admin import PolicyEntry, UnknownName, names
@@ -21,6 +20,7 @@ from dledger_py.cli.access.command_group import (
     print_with_missing_groups,
     with_target,
 )
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.options.declarations import JSON, combined
 from dledger_py.cli.terminal.confirmation import confirm_changes
 from dledger_py.cli.terminal.exits import UNCERTAIN, fail
@@ -111,7 +111,7 @@ def _check_spelling(target: AccessTarget, resource: str) -> None:
     kind = {"Topic": names.Kind.TOPIC, "Group": names.Kind.CONSUMER_GROUP}.get(resource_type)
     if kind is None or name.endswith("*"):
         return
-    if similar := trio.run(names.alternatives, target.admin, kind, name):
+    if similar := run_requests(names.alternatives, target.admin, kind, name):
         fail(
             f"{kind} {name!r} does not exist; {names.did_you_mean(similar)} Nothing was changed. "
             "If the name is right, add --force"

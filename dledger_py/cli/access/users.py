@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Final
 
 import click
-import trio
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.users import check_name
@@ -26,6 +25,7 @@ from dledger_py.cli.access.command_group import (
     with_target,
 )
 from dledger_py.cli.access.secrets import SecretOptions, secret_options
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.confirmation import confirm, confirm_changes
 from dledger_py.cli.terminal.exits import fail
@@ -123,7 +123,7 @@ def add_user(
         raise click.UsageError("a Super user has all permissions, so --allow cannot restrict it")
     check_name(name)
     entries = application_entries(name, patterns)
-    trio.run(_wait_started, target)
+    run_requests(_wait_started, target)
     existing_users = _check_existing_user(target, name, replace=replace)
     if existing_users:
         _confirm_entries(target, name, entries, force=force)
@@ -221,17 +221,17 @@ def rotate_secret(
             f"{name} already has two secrets; --finish drops the old one, and --replace replaces "
             "the new one"
         )
-    secret.set_secret(target, name, lambda secret_key: trio.run(rotation.add, secret_key))
+    secret.set_secret(target, name, lambda secret_key: run_requests(rotation.add, secret_key))
     hint(f"the old secret works until you run `dledger access rotate-secret {name} --finish`")
 
 
 def _finish(rotation: Rotation, *, force: bool) -> Sequence[str]:
     rotation.check_finishable()
-    if sources := trio.run(rotation.old_secret_sources):
+    if sources := run_requests(rotation.old_secret_sources):
         hint(f"clients at {', '.join(sources)} still use the old secret, and would be refused")
         if not force:
             confirm("Drop the old secret anyway?", purpose="drop it anyway")
-    return trio.run(rotation.finish)
+    return run_requests(rotation.finish)
 
 
 @access.command("delete-user")

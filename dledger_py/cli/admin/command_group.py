@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Concatenate
 
 import click
-import trio
 
 from dledger_py.admin import Admin, GroupsMissing
 from dledger_py.admin.definitions.units import plain_attribute_changes
@@ -19,6 +18,7 @@ from dledger_py.cli.admin.misspellings import suggesting_names
 from dledger_py.cli.options.connection import (
     key_file_option,
     name_servers_option,
+    run_requests,
     security_options,
     selected_name_servers,
 )
@@ -62,12 +62,7 @@ def run_admin[**P, T](
     **options: P.kwargs,
 ) -> T:
     """Call an async function with a new `Admin` and these arguments, and return its result."""
-    client = new_admin()
-
-    async def call() -> T:
-        return await function(client, *arguments, **options)
-
-    return trio.run(call)
+    return run_requests(function, new_admin(), *arguments, **options)
 
 
 def new_admin(key_file: Path | str | None = None) -> Admin:

@@ -2,8 +2,7 @@
 
 import json
 import re
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +16,7 @@ from dledger_py.admin import (
     message_states,
     partial_results,
 )
+from dledger_py.admin.base import progress_at
 from dledger_py.admin.consumers import message_groups
 from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
 from dledger_py.admin.costs import unfinished
@@ -24,6 +24,7 @@ from dledger_py.admin.definitions.retry_policies import format_policy, parse_pol
 from dledger_py.admin.definitions.units import describe_attributes
 from dledger_py.admin.names import Kind, require
 from dledger_py.admin.requests.config_tables import read_groups
+from dledger_py.admin.requests.requester import map_concurrently, preferred_address
 from dledger_py.cli.admin.command_group import (
     ATTRIBUTES,
     GROUP,
@@ -303,32 +304,36 @@ def consumer_progress(
 ) -> None:
     """Show the offsets of consumer groups, and how many messages are in each state."""
 
-    async def fetch_progress(admin: Admin) -> tuple[GroupProgress, ...]:
+    async def selected_groups(admin: Admin) -> Sequence[str]:
         if group is not None:
-            return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
+            return [group]
         try:
-            names = await (
+            return await (
                 admin.topic_readers(topic, cluster=cluster) if topic else groups.names(admin)
             )
         except NoRoute:
-            return ()
-        results = []
-        for name in names:
-            # The group may have consumed nothing, or only its retry topic may remain.
-            with suppress(UnknownName):
-                results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
-        return tuple(results)
+            return []
 
     async def request(admin: Admin) -> list[tuple[GroupProgress, MessageCounts | None]]:
-        entries = await fetch_progress(admin)
-        queues = [queue for entry in entries for queue in entry.queues]
+        names = await selected_groups(admin)
+        brokers = await admin.broker_groups(cluster, topic=topic) if names else ()
+        addresses = list(map(preferred_address, brokers))
+
+        async def query(name: str) -> tuple[GroupProgress, MessageCounts | None] | None:
+            try:
+                progress = await progress_at(admin, addresses, name, topic)
+            except UnknownName:  # It may have consumed nothing, or only its retry topic remains.
+                if group is not None:
+                    raise
+                return None
+            return progress, await message_states.counts_at(admin, addresses, name, topic)
+
+        entries = list(filter(None, await map_concurrently(names, query)))
+        queues = [queue for entry, _counts in entries for queue in entry.queues]
         if topic and not queues:
             await require(admin, Kind.TOPIC, topic)
         warn_about_unread(await unread_lagging_queues(admin, queues))
-        return [
-            (entry, await message_states.counts(admin, entry.group, topic=topic, cluster=cluster))
-            for entry in entries
-        ]
+        return entries
 
     results = run_admin(request)
     warn_if_incomplete(*(counts for _entry, counts in results))

@@ -9,10 +9,10 @@ from functools import wraps
 from typing import Any, Final
 
 import click
-import trio
 
 from dledger_py.admin import Admin, names
 from dledger_py.admin.names import Kind
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.terminal.exits import FAILED
 from dledger_py.cli.terminal.output import hint
 from dledger_py.client.errors import AUTH_ERRORS, Refused, Unreachable
@@ -56,11 +56,11 @@ def suggesting_names(
             command(*arguments, **options)
         except Refused as error:
             is_explained = isinstance(error, (Unreachable, *AUTH_ERRORS)) or "?" in error.hint
-            if not is_explained and (text := trio.run(_suggestions, new_admin(), options)):
+            if not is_explained and (text := run_requests(_suggestions, new_admin(), options)):
                 error.hint = text  # Other advice, such as creating the topic, would mislead.
             raise
         except SystemExit as end:
-            if end.code == FAILED and (text := trio.run(_suggestions, new_admin(), options)):
+            if end.code == FAILED and (text := run_requests(_suggestions, new_admin(), options)):
                 hint(text)
             raise
 

@@ -8,11 +8,11 @@ from functools import partial
 from typing import Final
 
 import click
-import trio
 
 from dledger_py.admin.queues import key_moves, ordered_resize
 from dledger_py.admin.queues.ordered_resize import Resizer
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal import exits
 from dledger_py.cli.terminal.confirmation import DRY_RUN, NO_CONFIRMATION, confirm_on_terminal
@@ -98,9 +98,9 @@ def resize_topic(
     found = run_admin(ordered_resize.survey, topic)
     resize, queue_list = found.newest, found.queue_list
     if not abort:
-        resize = trio.run(lambda: ordered_resize.plan(found, queues=queues, add=add, remove=remove))
+        resize = run_requests(ordered_resize.plan, found, queues=queues, add=add, remove=remove)
     is_needed = found.is_paused or bool(found.missing) if abort else resize.before != resize.after
-    waits = trio.run(found.undelivered) if is_needed and not abort else []
+    waits = run_requests(found.undelivered) if is_needed and not abort else []
     if is_needed and not abort:
         hint(
             f"Resizing {topic} from {resize.before} to {resize.after} pauses its sends until its "
@@ -109,13 +109,13 @@ def resize_topic(
         )
         if len(parse_queue_list(f"{resize.before};{resize.after}")) > 1:
             hint(key_moves.REPEATED_SENDS)
-        if levels := trio.run(ordered_resize.remaining_priorities, found, resize):
+        if levels := run_requests(ordered_resize.remaining_priorities, found, resize):
             hint(f"Each queue is a priority level, so priorities from {levels - 1} up will merge.")
         if not (force or dry_run or found.is_paused):
             confirm_on_terminal("Pause the topic?")
     if is_needed and not dry_run:
         if not abort:
-            trio.run(ordered_resize.prepare, found, resize)
+            run_requests(ordered_resize.prepare, found, resize)
         resizer = ordered_resize.Resizer(
             admin=found.admin,
             topic=topic,
@@ -158,8 +158,8 @@ def _treat_sigterm_as_ctrl_c() -> None:
 def _run(resizer: Resizer) -> tuple[str, bool]:
     """Return the resulting queue list, and whether Ctrl-C was pressed."""
     try:
-        return trio.run(resizer.run), False
+        return run_requests(resizer.run), False
     except* KeyboardInterrupt:
         hint("restoring the old queue list; another Ctrl-C leaves the topic paused")
     resizer.reason_to_abort = "it was interrupted"
-    return trio.run(resizer.run), True
+    return run_requests(resizer.run), True

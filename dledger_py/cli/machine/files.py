@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-import trio
 
 from dledger_py.admin.machines.survey import survey
 from dledger_py.cli.options.broker_settings import (
@@ -15,6 +14,7 @@ from dledger_py.cli.options.broker_settings import (
     load_broker_config,
     machine_config_option,
 )
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
 from dledger_py.client.errors import ClientError
@@ -103,7 +103,7 @@ def _current_hosts(config: BrokerConfig, added: dict[str, str]) -> dict[str, str
 
     try:
         admin = broker_admin(config.namesrv, config.access.key_file, config.tls)
-        layout = trio.run(survey, admin, config.cluster_name)
+        layout = run_requests(survey, admin, config.cluster_name)
     except (ClientError, ValueError) as error:
         hint(f"cannot ask the cluster for its machines: {error}")
         hosts = member_hosts(config)

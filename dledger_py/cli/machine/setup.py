@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-import trio
 from attrs import evolve
 
 from dledger_py.access.cluster_keys import ClusterKeys
@@ -27,6 +26,7 @@ from dledger_py.cli.machine.backups import restore_members
 from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
 from dledger_py.cli.machine.system import BACKUP_TIMER, SERVERS, System
 from dledger_py.cli.options.broker_settings import broker_admin, load_broker_config
+from dledger_py.cli.options.connection import run_requests
 from dledger_py.cli.options.declarations import Parsed, usage_errors
 from dledger_py.cli.options.selection import select_secret_file
 from dledger_py.cli.terminal.exits import USAGE, fail
@@ -272,7 +272,7 @@ def _ask_cluster(config: BrokerConfig, secret_file: Path) -> tuple[MemberState, 
                 )
         return None
 
-    return trio.run(ask)
+    return run_requests(ask)
 
 
 def _check_same_file(keys: ClusterKeys, given: Path, installed: Path) -> None:

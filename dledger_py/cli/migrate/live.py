@@ -18,6 +18,7 @@ from dledger_py.cli.migrate.offline import import_command
 from dledger_py.cli.options.connection import (
     are_name_servers_given,
     name_servers_option,
+    run_requests,
     security_options,
     selected_key_file,
     selected_name_servers,
@@ -140,7 +141,7 @@ class _Arguments:
             users=users,
         )
         try:
-            return trio.run(step, migration)
+            return run_requests(step, migration)
         except ResponseError as error:
             if not has_java_names(error.remark):
                 raise

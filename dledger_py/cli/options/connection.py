@@ -147,6 +147,17 @@ def security_options() -> SecurityOptions:
     }
 
 
+def run_requests[**P, T](
+    function: Callable[P, Awaitable[T]], /, *arguments: P.args, **options: P.kwargs
+) -> T:
+    """Call an async function whose admin requests share connections, and return its result."""
+    import trio
+
+    from dledger_py.admin.requests.shared_connections import sharing_connections
+
+    return trio.run(sharing_connections(lambda: function(*arguments, **options)))
+
+
 def run_client[T](action: Callable[[Client], Awaitable[T]]) -> T:
     """Connect a client, pass it to *action*, and return the result."""
     import trio
