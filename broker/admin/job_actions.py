@@ -29,6 +29,8 @@ from dledger_py.broker.state.feature_level import EXPIRED_MARKS
 from dledger_py.broker.state.replies import Completed, Declined, Done, Reason, Reply
 from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.job_actions import (
+    FURTHER_RANGES_MAX,
+    FurtherRanges,
     RESENT_OFFSETS_MAX,
     DiscardDeadLetters,
     Discarded,
@@ -85,7 +87,7 @@ class JobActionHandler:
 
     @handles(DiscardDeadLetters)
     async def discard(self, request: DiscardDeadLetters, context: RequestContext) -> Response[Any]:
-        """Mark a range of dead letters as discarded, and count those that were not yet."""
+        """Mark ranges of dead letters as discarded, and count those that were not yet."""
         broker, queue = self.broker, (request.topic, request.queue_id)
         if not broker.leadership.leads:
             return await relay_to_leader(broker, context, RELAY_S)
@@ -93,21 +95,25 @@ class JobActionHandler:
             broker.require_level(EXPIRED_MARKS, "discarding expired transactions")
         elif not names.is_dead_letter_topic(request.topic):
             raise InvalidParameter(f"topic {request.topic!r:.130} is not a dead-letter topic")
-        first, end = broker.queues.bounds(*queue)
-        end = end if request.end_offset is None else max(first, min(end, request.end_offset))
-        offsets = min(end, max(first, request.first_offset)), end
+        (first, end), further = broker.queues.bounds(*queue), _further_ranges(context.frame.body)
+        own = request.first_offset, end if request.end_offset is None else request.end_offset
+        requested = (own, *further)
+        ranges = joined((max(first, low), min(end, high)) for low, high in requested)
         marks = broker.state.dead_letter_marks.get(*queue)
         dead, kept = (
-            sum(stored_messages(broker, *queue, part) for part in outside(marked, offsets))
+            sum(
+                stored_messages(broker, *queue, part)
+                for offsets in ranges
+                for part in outside(marked, offsets)
+            )
             for marked in (marks.handled, marks.discarded)
         )
-        if (
-            kept
-            and not request.check_only
-            and not await self._mark(queue, (offsets,), discard=True)
-        ):
+        if kept and not request.check_only and not await self._mark(queue, ranges, discard=True):
             dead = kept = 0
-        return Response(Discarded(dead=dead, resent=kept - dead, end_offset=end))
+        end = max(first, min(end, max(high for _low, high in requested)))
+        return Response(
+            Discarded(dead=dead, resent=kept - dead, end_offset=end, further_ranges=len(further))
+        )
 
     @handles(MarkResent)
     async def mark_resent(self, request: MarkResent, context: RequestContext) -> Response[Any]:
@@ -171,6 +177,18 @@ class JobActionHandler:
         if isinstance(reply, Declined):
             raise Refused(reply.detail)
         return reply == Done(changed=True)
+
+
+def _further_ranges(body: bytes) -> Ranges:
+    """Decode the body of a `DiscardDeadLetters`. **Raises** InvalidParameter."""
+    ranges = decode_body(FurtherRanges, body).ranges if body else ()
+    if len(ranges) > FURTHER_RANGES_MAX:
+        raise InvalidParameter(
+            f"too many ranges: {len(ranges)} (the limit is {FURTHER_RANGES_MAX})"
+        )
+    if any(len(offsets) != 2 for offsets in ranges):
+        raise InvalidParameter("a range must consist of its first offset and its end offset")
+    return ranges
 
 
 async def _find(search: JobSearch, deadline: float) -> PoppedJob | DelayedJob:

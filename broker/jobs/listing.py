@@ -68,6 +68,9 @@ READING_S: Final = 1.0
 RECORDS_MAX: Final = 5_000
 """The maximum number of records that one request examines."""
 
+RECORD_STEPS: Final = 32
+"""How many steps of a `Yielder` take as long as reading and describing one record."""
+
 TEXT_CHARACTERS_MAX: Final = 2 << 20
 """The limit on the text in a page's rows. Even if all of it needs escaping, it fits in a frame."""
 
@@ -212,6 +215,7 @@ class _JobReader:
     error: ArchiveUnavailable | None = field(default=None, init=False)
     """Why a record could not be read."""
     _topics: set[str] = field(init=False)
+    _yielder: Yielder = field(factory=Yielder, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._topics = set(current_topics(self.broker, self.group))
@@ -219,7 +223,7 @@ class _JobReader:
     async def read(self, place: Place) -> _Job | None:
         """Return the job at a place, or None if there is none."""
         broker = self.broker
-        await trio.lowlevel.checkpoint()
+        await self._yielder.step(RECORD_STEPS)
         try:
             unit = index_of(broker, place.topic).range(place.topic, place.queue_id, place.offset, 1)
             if place.offset not in unit.offsets:

@@ -10,7 +10,7 @@ from dledger_py.admin.groups import GroupSettings, NewOffset
 from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.health.protection_health import Protection
 from dledger_py.admin.health.site_health import StandbyHealth
-from dledger_py.admin.messages.dead_letters import ResendCounts
+from dledger_py.admin.messages.resender import ResendCounts
 from dledger_py.admin.records import (
     BrokerState,
     GroupProgress,
@@ -24,6 +24,7 @@ from dledger_py.admin.records import (
 )
 from dledger_py.admin.requests.all_groups import PartlyChanged
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
+from dledger_py.admin.requests.shared_connections import shared_connections
 from dledger_py.admin.sites.group_sites import GroupSites, Promotion
 from dledger_py.remoting.commands.events import Event
 from dledger_py.remoting.commands.groups import GroupConfig
@@ -68,4 +69,5 @@ __all__ = [
     "UnreadableChunk",
     "User",
     "partial_results",
+    "shared_connections",
 ]

@@ -32,8 +32,9 @@ from dledger_py.admin.groups import GroupSettings, NewOffset
 from dledger_py.admin.job_actions import Discard, Purge
 from dledger_py.admin.jobs import JobDetails, JobPage
 from dledger_py.admin.message_states import Locations
-from dledger_py.admin.messages.dead_letters import ResendCounts, Resender
+from dledger_py.admin.messages.resender import ResendCounts, Resender
 from dledger_py.admin.requests.requester import open_client
+from dledger_py.admin.requests.shared_connections import with_sharing_methods
 from dledger_py.admin.retention import RetentionRule, TopicRetention
 from dledger_py.admin.task_trees import ServerTree, trees_of
 from dledger_py.client.errors import NoRoute
@@ -41,6 +42,7 @@ from dledger_py.remoting.commands.message_states import MessageCounts
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 
 
+@with_sharing_methods
 @frozen
 class Admin(BaseAdmin):
     """Inspects and changes a cluster.
@@ -50,8 +52,9 @@ class Admin(BaseAdmin):
     *access_key*, *secret_key*, *credentials_file* and *tls* have the same meaning as in
     `dledger_py.client.connect`, and default to the same environment variables.
 
-    An `Admin` works under Trio and asyncio. It does not keep connections open, so there is no need
-    to close it. Its methods raise the errors in `dledger_py.client.errors`.
+    An `Admin` works under Trio and asyncio. It keeps no connections open between calls, except in a
+    `shared_connections` block, so there is no need to close it. Its methods raise the errors in
+    `dledger_py.client.errors`.
     """
 
     async def task_trees(self) -> tuple[ServerTree, ...]:

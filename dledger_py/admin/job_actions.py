@@ -7,6 +7,7 @@ See also: `dead_letters` resends dead letters, and docs/guide/operations/jobs.md
 actions.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
@@ -28,19 +29,27 @@ from dledger_py.admin.requests.requester import (
 from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
 from dledger_py.client.job_requests import FUTURE_DEAD_LETTER_KEY
 from dledger_py.client.transport.connection import Reply
+from dledger_py.remoting.commands.gaps import NO_END, Range
 from dledger_py.remoting.commands.job_actions import (
+    FURTHER_RANGES_MAX,
     DiscardDeadLetters,
     Discarded,
     EndedWait,
     EndWait,
+    FurtherRanges,
     PurgeQueue,
 )
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.remoting.commands.job_lists import PAGE_JOBS_MAX
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
+from dledger_py.remoting.commands.offset_ranges import Ranges, joined
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Header, Request
+
+type _Queue = tuple[str, int]
+"""A broker group and a queue id."""
 
 
 class JobGone(Refused):
@@ -187,13 +196,26 @@ async def discard_dead_letter(
     **Raises** JobGone if it is not in the list, and ValueError if *job* is not a dead letter's id.
     """
     job_id = JobId.parse(str(job))
-    if job_id.place is not JobPlace.DEAD:
-        raise ValueError(f"job {job_id} is not a dead letter; cancel it instead")
-    queue, offset = (job_id.broker, job_id.queue_id), job_id.offset
-    result = await _discard(admin, group, [(queue, offset, offset + 1)], dry_run=dry_run)
+    result = await discard_dead_letters(admin, group, [job_id], dry_run=dry_run)
     if not result.dead + result.resent:
         raise JobGone(f"consumer group {group} has no dead letter {job_id}; it may be discarded")
     return result
+
+
+async def discard_dead_letters(
+    admin: BaseAdmin, group: str, job_ids: Iterable[JobId], *, dry_run: bool = False
+) -> Discard:
+    """Discard those of these dead letters that are in the list.
+
+    **Raises** ValueError if one of the ids is not a dead letter's.
+    """
+    by_queue = defaultdict[_Queue, list[Range]](list)
+    for job_id in job_ids:
+        if job_id.place is not JobPlace.DEAD:
+            raise ValueError(f"job {job_id} is not a dead letter; cancel it instead")
+        by_queue[job_id.broker, job_id.queue_id].append((job_id.offset, job_id.offset + 1))
+    ranges = {queue: joined(offsets) for queue, offsets in sorted(by_queue.items())}
+    return await _discard(admin, group, ranges, dry_run=dry_run)
 
 
 async def discard_all_dead_letters(
@@ -209,7 +231,7 @@ async def discard_all_dead_letters(
     With the result of a dry run as *preview*, those that have arrived since then are kept.
     """
     if task is not None:
-        ranges, cursor = list[tuple[tuple[str, int], int, int]](), None
+        letters, cursor = list[JobId](), None
         while True:
             page = await jobs.list_jobs(
                 admin, group, "dead", task=task, limit=PAGE_JOBS_MAX, cursor=cursor
@@ -217,11 +239,11 @@ async def discard_all_dead_letters(
             for letter in (JobId.parse(job.id) for job in page.jobs):
                 queue = letter.broker, letter.queue_id
                 if preview is None or letter.offset < preview.end_offsets.get(queue, 0):
-                    ranges.append((queue, letter.offset, letter.offset + 1))
+                    letters.append(letter)
             if (cursor := page.cursor) is None:
-                return await _discard(admin, group, sorted(ranges), dry_run=dry_run)
+                return await discard_dead_letters(admin, group, letters, dry_run=dry_run)
     if preview is not None:
-        ranges = [(queue, 0, end) for queue, end in preview.end_offsets.items()]
+        ranges = {queue: ((0, end),) for queue, end in preview.end_offsets.items()}
         return await _discard(admin, group, ranges, dry_run=dry_run)
     topic = DEAD_LETTER_PREFIX + group
     try:
@@ -236,28 +258,28 @@ async def discard_all_dead_letters(
         for queue_id in range(max(host.read_queue_nums, host.write_queue_nums))
         if host.broker_name in hosts
     ]
-    return await _discard(admin, group, [(queue, 0, None) for queue in queues], dry_run=dry_run)
+    return await _discard(admin, group, dict.fromkeys(queues, ((0, NO_END),)), dry_run=dry_run)
 
 
 async def _discard(
-    admin: BaseAdmin,
-    group: str,
-    ranges: Iterable[tuple[tuple[str, int], int, int | None]],
-    *,
-    dry_run: bool,
+    admin: BaseAdmin, group: str, ranges_by_queue: Mapping[_Queue, Ranges], *, dry_run: bool
 ) -> Discard:
-    """Discard ranges of offsets, each of which is (queue, first offset, end offset)."""
-    parts: list[tuple[tuple[str, int], Discarded]] = []
-    for queue, first, end in ranges:
-        request = DiscardDeadLetters(
-            topic=DEAD_LETTER_PREFIX + group,
-            queue_id=queue[1],
-            first_offset=first,
-            end_offset=end,
-            check_only=dry_run,
-        )
-        reply = await _ask(admin, await address_of(admin, queue[0]), request)
-        parts.append((queue, reply.header))
+    parts: list[tuple[_Queue, Discarded]] = []
+    for queue, ranges in ranges_by_queue.items():
+        address, done = await address_of(admin, queue[0]), 0
+        while done < len(ranges):
+            (first, end), *further = ranges[done : done + 1 + FURTHER_RANGES_MAX]
+            request = DiscardDeadLetters(
+                topic=DEAD_LETTER_PREFIX + group,
+                queue_id=queue[1],
+                first_offset=first,
+                end_offset=None if end == NO_END else end,
+                check_only=dry_run,
+            )
+            body = encode_body(FurtherRanges(ranges=tuple(further)))
+            part = (await _ask(admin, address, request, body)).header
+            parts.append((queue, part))
+            done += 1 + part.further_ranges
     return Discard(
         dead=sum(part.dead for _queue, part in parts),
         resent=sum(part.resent for _queue, part in parts),
@@ -266,10 +288,10 @@ async def _discard(
 
 
 async def _ask[HeaderT: Header | None](
-    admin: BaseAdmin, address: str, request: Request[HeaderT]
+    admin: BaseAdmin, address: str, request: Request[HeaderT], body: bytes = b""
 ) -> Reply[HeaderT]:
     try:
-        return await ask(admin, address, request)
+        return await ask(admin, address, request, body)
     except ResponseError as error:
         if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             error.hint = "acting on jobs requires brokers of dledger-py"

@@ -8,6 +8,7 @@ from attrs import frozen
 
 from dledger_py.admin import Admin, jobs, message_states
 from dledger_py.admin.messages import dead_letters
+from dledger_py.admin.messages.resender import Resender
 from dledger_py.client import Client, ClientError
 from dledger_py.remoting.commands.message_states import COUNTED_STATES
 from tests.polling import wait_until
@@ -62,8 +63,6 @@ class Shop:
     async def resend(self, letters=None, **options):
         stored = [letter async for letter in dead_letters.dead_letters(self.client, self.name)]
         results = []
-        resender = dead_letters.Resender(
-            self.admin, self.client, self.name, results.append, **options
-        )
+        resender = Resender(self.admin, self.client, self.name, results.append, **options)
         await resender.resend(letters or stored)
         return sorted(result.skipped for result in results)

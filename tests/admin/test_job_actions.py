@@ -1,9 +1,11 @@
 """Tests of running, cancelling and purging jobs, and of marking dead letters, on real brokers."""
 
+import json
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from itertools import count
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -11,12 +13,14 @@ from attrs import evolve
 
 from dledger_py.admin import Admin, UnknownName, groups, job_actions
 from dledger_py.admin.job_actions import JobGone
-from dledger_py.admin.messages import dead_letters
+from dledger_py.admin.messages import dead_letters, resender
+from dledger_py.broker.admin import job_actions as job_handler
 from dledger_py.broker.jobs import waiting_jobs
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state import pops
-from dledger_py.client import ClientError, ResponseError, connect, job_requests
+from dledger_py.client import ClientError, ResponseError, SendRefused, connect, job_requests
 from dledger_py.embedded import Options, ThreadedCluster, open_cluster
+from dledger_py.remoting.commands.job_actions import DiscardDeadLetters
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from tests.admin.shop import HOUR_S, Shop
 from tests.polling import wait_until
@@ -317,6 +321,101 @@ async def test_a_resend_that_stopped_before_its_mark_is_recognised(shop, monkeyp
     await shop.resend()
 
     assert {"ready": 3} == await shop.counts()
+
+
+async def store_dead_letters(shop, bodies):
+    """Store dead letters whose message group is the first character of their body."""
+    await shop.receive(0)
+    await shop.client.create_topic(topic := f"%DLQ%{shop.name}", queues=1)
+    origin = {"RETRY_TOPIC": shop.name, "1ST_POP_TIME": "1"}
+    for body in bodies.split():
+        await shop.client.send(topic, body, group=body[0], tag=body[0], properties=origin)
+
+
+def refuse_copies(patch, *bodies):
+    resend = dead_letters.resend_dead_letter
+
+    async def refusing(client, letter, *arguments, **options):
+        if letter.text in bodies:
+            raise SendRefused(letter.topic, letter.message_id, "it is bad", retryable=False)
+        return await resend(client, letter, *arguments, **options)
+
+    patch.setattr(resender, "resend_dead_letter", refusing)
+
+
+async def test_a_refused_dead_letter_keeps_only_its_key_dead(shop, monkeypatch):
+    monkeypatch.setattr(resender, "WINDOW_OFFSETS", 4)
+    await store_dead_letters(shop, "a1 b1 a2 b2 c1 a3 b3 c2 c3")
+    with monkeypatch.context() as patch:
+        refuse_copies(patch, "a2")
+        for _ in range(2):
+            with pytest.raises(SendRefused, match=r"it is bad.*2 dead letters were refused"):
+                await shop.admin.resend_all_dead_letters(shop.name)
+            assert ["a2", "a3"] == sorted(await shop.ids("dead"))
+
+    await shop.admin.resend_all_dead_letters(shop.name)
+
+    copies = []
+    await shop.receive(9, lambda message: (copies.append(message.text), message.ack()))
+    await shop.wait_for()
+    assert sorted(copies) == sorted(copies, key=lambda body: body[0])
+
+
+async def test_copies_are_found_after_dead_letters_that_were_left_out(shop, monkeypatch):
+    async def crash_in_the_last_window(client, group, queue, offsets):
+        if max(offsets) - first >= 6:
+            raise InterruptedError
+        return await mark_resent(client, group, queue, offsets)
+
+    await store_dead_letters(shop, "a b c d e f g h")
+    first, mark_resent = JobId.parse((await shop.ids("dead"))["a"]).offset, job_requests.mark_resent
+    assert 0 == first % 2
+    monkeypatch.setattr(resender, "WINDOW_OFFSETS", 2)
+    with monkeypatch.context() as patch:
+        refuse_copies(patch, "a")
+        patch.setattr(job_requests, "mark_resent", crash_in_the_last_window)
+        with pytest.raises(InterruptedError):
+            await shop.resend()
+    await shop.advance(2 * HOUR_S)
+
+    assert [""] + ["resent"] * 7 == await shop.resend()
+    assert {"ready": 8} == await shop.counts()
+
+
+async def test_a_resend_stops_at_a_window_of_refusals_that_no_mark_follows(shop, monkeypatch):
+    monkeypatch.setattr(resender, "WINDOW_OFFSETS", 2)
+    await store_dead_letters(shop, "a b c d")
+    refuse_copies(monkeypatch, "a", "b")
+
+    with pytest.raises(SendRefused):
+        await shop.resend()
+
+    assert {"dead": 4} == await shop.counts()
+
+
+@pytest.mark.parametrize(("reads_body", "requests"), [(True, 2), (False, 4)], ids=["new", "0.11"])
+async def test_scattered_dead_letters_are_discarded_together(
+    shop, monkeypatch, reads_body, requests
+):
+    await store_dead_letters(shop, "a1 a2 b1 a3 b2 a4 b3 a5")
+    monkeypatch.setattr(job_actions, "FURTHER_RANGES_MAX", 2)
+    monkeypatch.setattr(job_actions, "ask", ask := AsyncMock(side_effect=job_actions.ask))
+    if not reads_body:
+        monkeypatch.setattr(job_handler, "_further_ranges", lambda _body: ())
+
+    discard = await shop.admin.discard_all_dead_letters(shop.name, task="a", force=True)
+
+    assert (5, requests) == (discard.dead, ask.call_count)
+    assert ["b1", "b2", "b3"] == sorted(await shop.ids("dead"))
+
+
+@pytest.mark.parametrize("ranges", [[[1]], [[1, 2, 3]], [[1, 2]] * 501])
+async def test_invalid_ranges_are_not_discarded(shop, ranges):
+    (address,) = await shop.admin.masters(None, None)
+    request = DiscardDeadLetters(topic=f"%DLQ%{shop.name}", queue_id=0)
+
+    with pytest.raises(ResponseError, match="INVALID_PARAMETER"):
+        await job_actions.ask(shop.admin, address, request, json.dumps({"ranges": ranges}).encode())
 
 
 async def test_a_copy_that_dies_too_is_a_new_dead_letter(shop):

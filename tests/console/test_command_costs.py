@@ -6,11 +6,13 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dledger_py.admin import Admin, groups
-from dledger_py.admin.messages import lookups
+from dledger_py.admin.messages import lookups, resender
+from dledger_py.admin.messages.dead_letters import BLOCK_OFFSETS
+from dledger_py.admin.messages.resender import WINDOW_OFFSETS
 from dledger_py.broker.store.archived_keys import ArchivedKeySearch
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.cli.admin import messages
-from dledger_py.client import Client, ResponseError, connect, job_requests
+from dledger_py.client import Client, Outgoing, ResponseError, connect, job_requests
 from dledger_py.embedded import Options, open_cluster
 from tests.console.scenes import run
 from tests.console.visitor import Visitor, confirm, open_console
@@ -32,8 +34,8 @@ async def open_dead_letters(count, settings=None):
         await groups.update(admin, "billing", {})
         for topic in ("Orders", "%RETRY%billing", "%DLQ%billing"):
             await create_in_one_group(cluster.address, topic)
-        origin = {"RETRY_TOPIC": "Orders"}
-        receipts = [await client.send("%DLQ%billing", "x", properties=origin) for _ in range(count)]
+        letter = Outgoing(body="x", properties={"RETRY_TOPIC": "Orders"})
+        receipts = await client.send_batch("%DLQ%billing", [letter] * count)
         yield cluster, admin, client, receipts[0].queue_offset
 
 
@@ -53,19 +55,20 @@ def record_calls(monkeypatch, owner, *names):
     return calls
 
 
-async def test_a_resend_searches_for_one_block_and_sends_while_it_reads(monkeypatch):
-    async with open_dead_letters(320) as (_, admin, _, _):
+async def test_a_resend_searches_for_one_window_and_sends_while_it_reads(monkeypatch):
+    async with open_dead_letters(3 * WINDOW_OFFSETS) as (_, admin, _, _):
         searches = record_calls(monkeypatch, KeySearch, "find")
         calls = record_calls(monkeypatch, Client, "pull", "send")
 
-        assert "320 sent" in await run(admin, f"{RESEND} --all")
+        assert f"{3 * WINDOW_OFFSETS} sent" in await run(admin, f"{RESEND} --all")
 
-        assert 1 == len({query.key for _, query, _ in searches})
+        assert len({query.key for _, query, _ in searches}) <= WINDOW_OFFSETS // BLOCK_OFFSETS
         names = [name for name, *_ in calls]
         assert "pull" in names[names.index("send") :]
 
 
 async def test_the_console_searches_for_only_the_first_blocks_of_a_resend(monkeypatch):
+    monkeypatch.setattr(resender, "WINDOW_OFFSETS", BLOCK_OFFSETS)
     async with (
         open_dead_letters(100) as (cluster, _, _, first),
         open_console(cluster.address) as port,
@@ -87,15 +90,31 @@ async def test_a_resend_does_not_read_the_earlier_dead_letters(monkeypatch, sele
 
         assert " 1 sent" in await run(admin, f"{RESEND} {selection.format(first + 2)}")
 
-        assert [first + 2] == [offset for *_, offset in pulls]
+        assert [first + 2] == [offset for *_, offset, _count in pulls]
 
 
 async def test_the_search_continues_while_it_finds_unmarked_copies(monkeypatch):
+    monkeypatch.setattr(resender, "WINDOW_OFFSETS", BLOCK_OFFSETS)
     async with open_dead_letters(70) as (_, admin, _, _):
         monkeypatch.setattr(job_requests, "mark_resent", AsyncMock(return_value=False))
         await run(admin, f"{RESEND} --all")
 
         assert "70 skipped" in await run(admin, f"{RESEND} --all")
+
+
+@pytest.mark.parametrize("command", ["consumerProgress", "topicList -c"])
+async def test_a_list_does_not_connect_or_look_up_routes_for_each_row(monkeypatch, command):
+    monkeypatch.setattr("dledger_py.admin.requests.shared_connections.REUSE_S", 3600)
+    async with open_dead_letters(1) as (_, admin, client, _):
+        calls, counts = record_calls(monkeypatch, Admin, "_connect_to", "cluster_routes"), []
+        for name in ("first", "second"):
+            await client.create_topic(name)
+            await client.commit_offset(name, name, 0, 0)
+            calls.clear()
+            assert name in await run(admin, command)
+            counts.append(len(calls))
+
+        assert counts[0] == counts[1]
 
 
 async def test_the_archived_chunks_of_other_topics_are_not_searched(monkeypatch):

@@ -1,4 +1,4 @@
-"""Reads and resends the dead letters of a consumer group.
+"""Reads the dead letters of a consumer group, and sends and finds their copies.
 
 Dead letters are stored in an ordinary topic, `%DLQ%group`. Resending a dead letter sends a copy and
 does not remove the original. By default, the copy goes to the group's retry topic, so that only
@@ -17,43 +17,41 @@ Any producer can set that property, so a copy counts only if its sender had acce
 to the dead letter. It must have been sent to the group's retry topic, or have a valid
 `RESEND_PROOF`.
 
-The cost of a search grows with the log. Blocks of dead letters are sent and marked in order, so an
-interrupted resend leaves copies only of its first unmarked ones. If a queue has marks, a resend
-therefore stops searching at the first block without such copies.
+See also: `resender` resends many dead letters, and marks them.
 """
 
 import hashlib
-import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Collection,
+    Iterable,
+    Sequence,
+)
 from contextlib import aclosing, suppress
-from itertools import groupby
 from typing import Final
 
 import anyio
-from attrs import define, field, frozen
+from attrs import frozen
 
-from dledger_py.admin import names
 from dledger_py.admin.base import BaseAdmin
 from dledger_py.admin.messages import lookups, queue_browser
-from dledger_py.admin.messages.task_calls import is_of_task
 from dledger_py.admin.messages.topic_reader import available_queues, read_range
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requests.missing_groups import partial_results, qualified
 from dledger_py.admin.requests.requester import ask_for
 from dledger_py.client import Client, Message, Queue, Receipt, job_requests
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
-from dledger_py.remoting.commands.gaps import Gaps, Range
-from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
-from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+from dledger_py.remoting.commands.gaps import Range
+from dledger_py.remoting.commands.job_actions import (
+    GetDeadLetterMarks,
+    QueueMarks,
+)
+from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.remoting.commands.offset_ranges import Ranges, contains, joined, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.consumed_topics import consumed_topic
 from dledger_py.remoting.wire import properties as props
-from dledger_py.runtime.progress import SILENT, ProgressReporter
-
-logger = logging.getLogger(__name__)
-
 
 BLOCK_OFFSETS: Final = 32
 """The number of consecutive dead letters whose copies share a key, so one search finds them all.
@@ -114,27 +112,6 @@ class ResentCopies:
     is_incomplete: bool = False
 
 
-@frozen(kw_only=True)
-class Resend:
-    """What a `Resender` did with one dead letter."""
-
-    dead_letter: Message
-    skipped: str = ""
-    """`"resent"` or `"discarded"` if no copy was sent for that reason."""
-    receipt: Receipt | None = None
-    """The copy's receipt, or None if the dead letter was skipped or this was a dry run."""
-
-
-@frozen(kw_only=True)
-class ResendCounts:
-    """What happened to the dead letters that were selected for resending."""
-
-    sent: int = 0
-    """How many were resent, or would be after a dry run."""
-    resent_before: int = 0
-    """How many were skipped, because they had already been resent."""
-
-
 def job_id_of(dead_letter: Message) -> JobId:
     """Return the id under which the lists of jobs show a dead letter."""
     queue, offset = dead_letter.queue, dead_letter.queue_offset
@@ -148,16 +125,16 @@ async def dead_letters(
 
     Discarded dead letters, and those that arrive during the iteration, are not included.
     """
-    for queue, stored, marks in await _queues(client, group):
+    for queue, stored, marks in await dead_letter_queues(client, group):
         ranges = outside(marks.discarded, stored)
         if offsets is not None:
             ranges = joined((offset, offset + 1) for offset in offsets if contains(ranges, offset))
-        async with aclosing(_read(client, queue, ranges)) as letters:
+        async with aclosing(read_ranges(client, queue, ranges)) as letters:
             async for letter in letters:
                 yield letter
 
 
-async def _queues(client: Client, group: str) -> list[tuple[Queue, Range, QueueMarks]]:
+async def dead_letter_queues(client: Client, group: str) -> list[tuple[Queue, Range, QueueMarks]]:
     """Return each of the group's dead-letter queues, with its stored offsets and its marks."""
     topic, found = DEAD_LETTER_PREFIX + group, []
     try:
@@ -172,163 +149,12 @@ async def _queues(client: Client, group: str) -> list[tuple[Queue, Range, QueueM
     return found
 
 
-async def _read(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[Message]:
+async def read_ranges(client: Client, queue: Queue, ranges: Ranges) -> AsyncGenerator[Message]:
+    """Yield a queue's messages in these ranges of offsets."""
     for offsets in ranges:
         async with aclosing(read_range(client, queue, *offsets)) as letters:
             async for letter in letters:
                 yield letter
-
-
-@frozen
-class _Stored:
-    """The dead letters in one queue."""
-
-    queue: Queue
-    offsets: Range
-    marks: QueueMarks
-    gaps: Gaps
-
-    def count_without(self, excluded: Ranges) -> int:
-        return sum(self.gaps.count(*offsets) for offsets in outside(excluded, self.offsets))
-
-
-@define(eq=False)
-class Resender:
-    """Resends dead letters that have not been resent or discarded, and marks them as resent.
-
-    An instance serves one command. After an error, repeating the command sends only the remaining
-    dead letters. See `resend_dead_letter` for `to` and the errors. In addition, the methods raise
-    UnknownName if the topic `to` does not exist. All but `resend` also do if the group does not.
-    """
-
-    admin: BaseAdmin
-    client: Client
-    group: str
-    on_result: Callable[[Resend], object] = lambda _result: None
-    """Receives the result of each dead letter that is read, as soon as it is known."""
-    to: str | None = field(default=None, kw_only=True)
-    again: bool = field(default=False, kw_only=True)
-    """Whether those that have been resent are sent once more."""
-    dry_run: bool = field(default=False, kw_only=True)
-    progress: ProgressReporter = field(default=SILENT, kw_only=True)
-    counts: ResendCounts = field(factory=ResendCounts, init=False)
-    """The totals of all calls so far."""
-    _searched: set[Queue] = field(factory=set, init=False)
-    """The queues in which the search for unmarked copies has ended."""
-    _is_target_checked: bool = field(default=False, init=False)
-
-    async def resend_all(self) -> None:
-        """Resend the current dead letters. Those that are marked as resent need not be read."""
-        excluded: list[tuple[_Stored, Ranges]] = []
-        for stored in await self._survey():
-            discarded = stored.marks.discarded
-            skipped = discarded if self.again else stored.marks.handled
-            excluded.append((stored, skipped))
-            self._add(resent_before=stored.count_without(discarded) - stored.count_without(skipped))
-        await self._resend_stored(excluded, task=None)
-
-    async def resend_task(self, task: str) -> None:
-        """Resend the current dead letters of one task. All are read, to compare their tags."""
-        excluded = [(stored, stored.marks.discarded) for stored in await self._survey()]
-        await self._resend_stored(excluded, task=task)
-
-    async def resend_job(self, job_id: str) -> None:
-        """Resend the dead letter with this id.
-
-        **Raises** ValueError if it is not a dead letter's id, and UnknownName if there is none.
-        """
-        job = JobId.parse(job_id)
-        if job.place is not JobPlace.DEAD:
-            raise ValueError(f"job {job} is not a dead letter; run it instead")
-        at_offset = dead_letters(self.client, self.group, [job.offset])
-        letters = [letter async for letter in at_offset if job_id_of(letter) == job]
-        if not letters:
-            await names.require(self.admin, names.Kind.CONSUMER_GROUP, self.group)
-            raise UnknownName(qualified(f"consumer group {self.group} has no dead letter {job}"))
-        await self.resend(letters)
-
-    async def resend(self, letters: Iterable[Message]) -> None:
-        """Resend these dead letters."""
-        await self._check_target()
-        for (queue, _number), block in groupby(letters, _block_of):
-            await self._resend_block(queue, {letter.queue_offset: letter for letter in block})
-
-    async def _survey(self) -> list[_Stored]:
-        await self._check_target()
-        queues = await _queues(self.client, self.group)
-        if not queues:
-            await names.require(self.admin, names.Kind.CONSUMER_GROUP, self.group)
-        return [
-            _Stored(queue, offsets, marks, await queue_browser.gaps_of(self.admin, queue))
-            for queue, offsets, marks in queues
-        ]
-
-    async def _resend_stored(
-        self, excluded: Sequence[tuple[_Stored, Ranges]], *, task: str | None
-    ) -> None:
-        """Read each queue except for these ranges, with one block in memory at a time."""
-        total = sum(stored.count_without(ranges) for stored, ranges in excluded)
-        self.progress.begin("sending", total, "messages")
-        for stored, ranges in excluded:
-            block: list[Message] = []
-            wanted = outside(ranges, stored.offsets)
-            async with aclosing(_read(self.client, stored.queue, wanted)) as letters:
-                async for letter in letters:
-                    if block and _block_of(letter) != _block_of(block[0]):
-                        await self.resend(block)
-                        block = []
-                    if is_of_task(letter.tag, task):
-                        block.append(letter)
-                    else:
-                        self.progress.advance(1)
-            await self.resend(block)
-
-    def _add(self, *, sent: int = 0, resent_before: int = 0) -> None:
-        self.counts = ResendCounts(
-            sent=self.counts.sent + sent, resent_before=self.counts.resent_before + resent_before
-        )
-
-    async def _check_target(self) -> None:
-        """Keep a send from creating a misspelt topic, in which no group would read the copies."""
-        if self.to is not None and not self._is_target_checked:
-            await names.require(self.admin, names.Kind.TOPIC, self.to)
-            self._is_target_checked = True
-
-    async def _resend_block(self, queue: Queue, block: dict[int, Message]) -> None:
-        client, group, again = self.client, self.group, self.again
-        marks = await job_requests.dead_letter_marks(client, queue)
-        known = marks or QueueMarks()
-        unmarked = [offset for offset in block if not contains(known.handled, offset)]
-        resent: list[int] = []
-        if unmarked and not again and queue not in self._searched:
-            with partial_results():  # A missing broker group matters only if the copy goes there.
-                copies = await find_copies(self.admin, queue, unmarked, to=self.to)
-            resent += copies.by_offset
-            if marks is not None and not resent and not copies.is_incomplete:
-                self._searched.add(queue)
-        try:
-            for offset, letter in block.items():
-                result = Resend(dead_letter=letter)
-                if contains(known.discarded, offset):
-                    result = Resend(dead_letter=letter, skipped="discarded")
-                elif not again and (offset in resent or offset not in unmarked):
-                    result = Resend(dead_letter=letter, skipped="resent")
-                elif not self.dry_run:
-                    once = marks is not None and not again
-                    receipt = await resend_dead_letter(client, letter, group, self.to, once=once)
-                    result = Resend(dead_letter=letter, receipt=receipt)
-                    resent.append(offset)
-                self._add(sent=not result.skipped, resent_before=result.skipped == "resent")
-                self.progress.advance(1)
-                self.on_result(result)
-        finally:
-            must_mark = marks is not None and resent and not self.dry_run
-            if must_mark and not await job_requests.mark_resent(client, group, queue, resent):
-                logger.warning("resent dead letters still count as dead without Sub on %r", group)
-
-
-def _block_of(letter: Message) -> tuple[Queue, int]:
-    return letter.queue, letter.queue_offset // BLOCK_OFFSETS
 
 
 async def resend_dead_letter(

@@ -9,9 +9,11 @@ import click
 
 from dledger_py.admin import UnknownName, names
 from dledger_py.admin.messages import dead_letters as letters
-from dledger_py.admin.messages.dead_letters import Resend, ResendCounts, job_id_of
+from dledger_py.admin.messages.dead_letters import job_id_of
+from dledger_py.admin.messages.resender import Resend, ResendCounts, Resender
 from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import qualified
+from dledger_py.admin.requests.shared_connections import sharing_connections
 from dledger_py.cli.admin.command_group import (
     DEAD_LETTER_ID,
     GROUP,
@@ -152,7 +154,7 @@ def resend_dead_letters(
             say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
 
     async def send(client: Client) -> ResendCounts:
-        resender = letters.Resender(
+        resender = Resender(
             requester, client, group, report, to=to, again=again, dry_run=dry_run, progress=progress
         )
         if resend_all:
@@ -179,7 +181,7 @@ def resend_dead_letters(
 
     report_missing_hosts(DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
-        counts = run_client(send)
+        counts = run_client(sharing_connections(send))
     if task is not None and not counts.sent + counts.resent_before:
         raise UnknownName(qualified(f"consumer group {group} has no dead letter of task {task!r}"))
     if as_json:

@@ -3,8 +3,9 @@
 A request selects dead letters by their job ids or, from a queue's page, by their offsets.
 """
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing
+from itertools import batched
 from typing import Final
 
 from attrs import frozen
@@ -12,14 +13,10 @@ from starlette.responses import Response
 
 from dledger_py.admin import job_actions, jobs
 from dledger_py.admin.messages import queue_browser
-from dledger_py.admin.messages.dead_letters import (
-    BLOCK_OFFSETS,
-    Resend,
-    Resender,
-    find_copies,
-    find_marks,
-)
-from dledger_py.client import Client, Queue
+from dledger_py.admin.messages.dead_letters import BLOCK_OFFSETS, find_copies, find_marks
+from dledger_py.admin.messages.resender import Resend, Resender
+from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.client import Client, Message, Queue
 from dledger_py.client.errors import AccessDenied, ClientError, Refused, SendRefused
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
@@ -31,9 +28,7 @@ from dledger_py.remoting.commands.job_ids import JobPlace
 from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
 
-# Dead letters are handled one at a time, and the whole batch must finish before the request times
-# out.
-BATCH_MAX: Final = 500
+BATCH_MAX: Final = 500  # The whole batch must finish before the request times out.
 
 
 @frozen(kw_only=True)
@@ -133,13 +128,13 @@ async def discard(ctx: PageRequest) -> Response:
 
 async def _discard(ctx: PageRequest, selection: _Selection, *, dry_run: bool) -> int:
     admin, count = ctx.viewer.admin, 0
-    for job_id in selection.ids:
+    for queue, offsets in selection.offsets.items():
+        ids = [parse_id(dead_letter_id(queue, offset)) for offset in offsets]
         try:
-            with suppress(job_actions.JobGone):
-                await job_actions.discard_dead_letter(
-                    admin, selection.group, job_id, dry_run=dry_run
-                )
-                count += 1
+            part = await job_actions.discard_dead_letters(
+                admin, selection.group, ids, dry_run=dry_run
+            )
+            count += part.dead + part.resent
         except ClientError as error:
             if count and not dry_run:
                 error.add_note(f"Stopped after discarding {counted(count, 'dead letter')}.")
@@ -169,37 +164,45 @@ async def _resend_from(
     """Resend dead letters of one queue, and append what happened to each of them to *results*."""
     reader, group = ctx.viewer.reader, queue.topic.removeprefix(DEAD_LETTER_PREFIX)
     parent, denial = await _parent_of(ctx, group)
-    again, earlier = "again" in ctx.fields, len(results)
-    sent_offsets: list[int] = []
+    remaining, sent_offsets = set(offsets), list[int]()
+    unreadable: list[ClientError] = []
 
     def record(result: Resend) -> None:
         results.append(result)
+        remaining.discard(result.dead_letter.queue_offset)
         if result.receipt is not None:
             sent_offsets.append(result.dead_letter.queue_offset)
 
-    resender = Resender(reader, client, group, record, to=parent, again=again)
-
-    async def resend_block(block: Sequence[int]) -> None:
-        letters = []
+    async def read(offset: int) -> Message | ClientError:
         try:
-            for offset in block:
-                letters.append(await queue_browser.message_at(reader, queue, offset))  # noqa: PERF401
-        finally:  # Those before an unreadable one are still resent.
-            await resender.resend(letters)
+            return await queue_browser.message_at(reader, queue, offset)
+        except ClientError as error:
+            return error
 
+    async def readable() -> AsyncGenerator[Message]:
+        for block in batched(sorted(offsets), BLOCK_OFFSETS, strict=False):
+            for letter in await map_concurrently(block, read):
+                if isinstance(letter, ClientError):  # Its key is unknown, so no later one is safe.
+                    unreadable.append(letter)
+                    return
+                yield letter
+
+    resender = Resender(reader, client, group, record, to=parent, again="again" in ctx.fields)
     with ctx.audit_change(
         "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets
     ):
         try:
-            for start in range(0, len(offsets), BLOCK_OFFSETS):
-                await resend_block(offsets[start : start + BLOCK_OFFSETS])
+            async with aclosing(readable()) as letters:
+                await resender.resend_each(letters)
+            if unreadable:
+                raise unreadable[0]
         except (ClientError, ValueError) as error:
             failure = error if isinstance(error, ClientError) else Refused(str(error))
             if denial and isinstance(error, SendRefused) and not error.retryable:
                 # Without the group's settings, the retry topic was only a guess.
                 denial.add_note(f"Sending to the retry topic also failed: {error}.")
                 failure = denial
-            stopped_at = offsets[min(len(results) - earlier, len(offsets) - 1)]
+            stopped_at = min(remaining, default=max(offsets))
             sent = sum(result.receipt is not None for result in results)
             failure.add_note(
                 f"Stopped at offset {stopped_at}, after resending {counted(sent, 'dead letter')}."

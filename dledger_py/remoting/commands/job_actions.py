@@ -14,6 +14,9 @@ from dledger_py.remoting.wire.schema import Reply, Request
 RESENT_OFFSETS_MAX: Final = 64
 """The maximum number of offsets in one `MarkResent`. The broker may have to read each message."""
 
+FURTHER_RANGES_MAX: Final = 500
+"""The maximum number of ranges in a `FurtherRanges`. The broker counts them without yielding."""
+
 
 @frozen(kw_only=True)
 class EndedWait(Reply):
@@ -61,11 +64,15 @@ class Discarded(Reply):
     """How many further dead letters had already been resent."""
     end_offset: int = 0
     """The offset after the last of them."""
+    further_ranges: int = 0
+    """How many ranges of the request's body are included. Release 0.11 ignores the body."""
 
 
 @frozen(kw_only=True)
 class DiscardDeadLetters(Request[Discarded]):
-    """Discard a range of the offsets of dead letters or expired transactions. Code 59182."""
+    """Discard a range of the offsets of dead letters or expired transactions. The body is empty or
+    a `FurtherRanges`. Code 59182.
+    """
 
     code = RequestCode.DISCARD_DEAD_LETTERS
     topic: str
@@ -73,6 +80,13 @@ class DiscardDeadLetters(Request[Discarded]):
     first_offset: int = 0
     end_offset: int | None = None
     check_only: bool = False
+
+
+@frozen(kw_only=True)
+class FurtherRanges:
+    """At most `FURTHER_RANGES_MAX` more ranges to discard, each as [first offset, end offset]."""
+
+    ranges: Ranges = ()
 
 
 @frozen(kw_only=True)

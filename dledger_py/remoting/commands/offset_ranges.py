@@ -28,7 +28,8 @@ def contains(ranges: Ranges, offset: int) -> bool:
 def outside(ranges: Ranges, within: Range) -> Ranges:
     """Return the parts of `within` that are in none of the ranges."""
     (start, end), parts = within, []
-    for first, following in (*ranges, (end, end)):
+    low, high = bisect_right(ranges, (start, NO_END)), bisect_right(ranges, (end, NO_END))
+    for first, following in (*ranges[max(0, low - 1) : high], (end, end)):
         if start < min(first, end):
             parts.append((start, min(first, end)))
         start = max(start, following)
