@@ -1,0 +1,1 @@
+"""The benchmark of the commands, the `Admin` class and the console."""
