@@ -60,9 +60,11 @@ from dledger_py.remoting.commands.statistics import (
 from dledger_py.remoting.commands.topics import (
     CreateTopic,
     DeleteTopic,
+    GetAllTopics,
     GetTopic,
     TopicConfig,
     TopicTable,
+    TopicTableReply,
 )
 from dledger_py.remoting.commands.transactions import ResumeCheck
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles, routes
@@ -234,6 +236,11 @@ class FakeBroker:
             transaction_id=unique_id,
         )
         return Response(reply)
+
+    @handles(GetAllTopics)
+    def topics(self, request: GetAllTopics, context: RequestContext) -> Response[TopicTableReply]:
+        table = {name: TopicConfig(topic_name=name) for name in TOPICS}
+        return Response(TopicTableReply(), encode_body(TopicTable(topic_config_table=table)))
 
     @handles(GetTopic)
     def topic(self, request: GetTopic, context: RequestContext) -> Response[None]:
