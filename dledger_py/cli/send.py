@@ -3,7 +3,8 @@
 import os
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from datetime import timedelta
 from functools import partial
 from itertools import batched
@@ -171,7 +172,7 @@ def run_sender[T](send: Callable[[Client], Awaitable[T]]) -> T:
         return run_client(send)
 
 
-async def input_lines() -> AsyncIterator[list[bytes]]:
+async def input_lines() -> AsyncGenerator[list[bytes]]:
     """Yield the lines of standard input as they arrive, and those of one read together.
 
     This function bypasses `sys.stdin`'s buffer. If a thread were still blocked on that buffer after
@@ -220,10 +221,10 @@ class _LineSender:
             finally:
                 slots.release()
 
-        async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery, aclosing(input_lines()) as reads:
             with trio.CancelScope() as read_scope:  # A failure cancels the wait for the next line.
                 try:
-                    async for lines in input_lines():
+                    async for lines in reads:
                         bodies = filter(None, (line.rstrip(b"\r\n") for line in lines))
                         size = BATCH_LINES_MAX if self._send_batch else 1
                         for part in batched(bodies, size, strict=False):
