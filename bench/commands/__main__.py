@@ -4,9 +4,10 @@ Each size has its own plain and its own secure cluster of three members. The sec
 and access control. The loads whose title starts with "The program" run a command as a new process.
 The other commands run in the benchmark's process, so their times lack the start of Python.
 
-The times are medians. The growth is the ratio of the times of the two sizes, so it is about 1 if
-the size does not matter, and about 10 if the time is proportional to it. The CPU times are those of
-the larger size. The servers are the members and the console.
+The times are medians, of at most three rounds if a load has no goal. The growth is the ratio of the
+times of the two sizes, so it is about 1 if the size does not matter, and about 10 if the time is
+proportional to it. The CPU times are those of the larger size. The servers are the members and the
+console.
 """
 
 import os
@@ -22,6 +23,9 @@ from bench.report import print_progress
 from bench.runner import Benchmark, Run
 
 FACTOR: Final = 10
+
+WITH_GOALS: Final = ("resend", "consume", "progress", "health")
+OTHER_ROUNDS_MAX: Final = 3
 
 RESEND_S_MAX: Final = 1.0
 PROGRESS_RATIO_MAX: Final = 2.0
@@ -46,7 +50,7 @@ async def measure(run: Run) -> None:
     )
     for cluster in run.options.clusters or ("plain", "secure"):
         usual, tenfold = [await _measure_size(run, cluster, factor) for factor in (1, FACTOR)]
-        for name in run.loads:
+        for name in filter(LOADS.__contains__, usual):
             load, small, large = LOADS[name], usual[name], tenfold[name]
             size = f"{run.scaled(load.size):,} {load.unit}"
             walls_ms = 1000 * small.wall_s, 1000 * large.wall_s
@@ -63,8 +67,10 @@ async def _measure_size(run: Run, cluster: str, factor: int) -> dict[str, Times]
     async with open_scene(run, is_secure=cluster == "secure") as scene:
         for name in run.loads:
             load, rounds, baseline_rounds = LOADS[name], [], []
+            if load.needs_users and cluster == "plain":
+                continue
             size = run.scaled(load.size) * factor
-            for _ in range(run.rounds):
+            for _ in range(run.rounds if name in WITH_GOALS else min(run.rounds, OTHER_ROUNDS_MAX)):
                 rounds.append(await _time(scene, await load.prepare(scene, size)))
                 if name == "consume" and run.baseline:
                     line = CONSUME.format(await scene.shared(Scene.messages, size))

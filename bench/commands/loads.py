@@ -1,5 +1,6 @@
 """The loads of `commands`. Each function prepares its data, and returns the action to time."""
 
+import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, Literal
@@ -24,6 +25,8 @@ class Load:
     """The usual number of `unit`."""
     unit: str
     prepare: Preparation
+    needs_users: bool = False
+    """Whether the load runs only on the secure cluster."""
 
 
 def command(
@@ -88,21 +91,18 @@ async def manage_groups(scene: Scene, size: int) -> Action:
     return each(steps, lambda step: step())
 
 
-async def add_users(scene: Scene, size: int) -> Action:
-    async def add(name: str) -> None:
-        await scene.admin.create_user(name, f"{name}-secret".ljust(32, "x"))
-        await scene.admin.allow(name, [f"Topic:{name}"], ["Pub", "Sub"])
+async def add_user(scene: Scene, name: str) -> None:
+    await scene.admin.create_user(name, secrets.token_urlsafe())
+    await scene.admin.allow(name, [f"Topic:{name}"], ["Pub", "Sub"])
 
-    return each([scene.new_name() for _ in range(size)], add)
+
+async def add_users(scene: Scene, size: int) -> Action:
+    return each([scene.new_name() for _ in range(size)], partial(add_user, scene))
 
 
 async def users(scene: Scene, size: int) -> str:
-    await map_concurrently(range(size), lambda _: _run(add_users, scene, 1))
+    await map_concurrently([scene.new_name() for _ in range(size)], partial(add_user, scene))
     return ""
-
-
-async def _run(prepare: Preparation, scene: Scene, size: int) -> None:
-    await (await prepare(scene, size))()
 
 
 async def import_definitions(scene: Scene, size: int) -> Action:
@@ -188,7 +188,7 @@ LOADS: Final = {
         "`list_jobs`, all pages", 200, "scheduled jobs", list_jobs(Scene.scheduled, "scheduled")),
     "end-waits": Load("`run_job` or `cancel_job` for each", 5, "scheduled jobs", end_waits),
     "policies": Load("`access policies`", 20, "users", command(
-        "access policies", users, lists=True)),
+        "access policies", users, lists=True), needs_users=True),
     "page-overview": Load("The console's overview", *_QUEUES, page("/", Scene.queues)),
     "page-topics": Load("The console's topics", *_QUEUES, page("/topics", Scene.queues)),
     "page-topic": Load("A topic's page", *_MESSAGES, page("/topic?name={0}", Scene.messages)),
@@ -205,7 +205,7 @@ LOADS: Final = {
     # These come last, because they add to what the others list.
     "topics": Load("`update_topic` and `delete_topic` for each", 3, "topics", manage_topics),
     "groups": Load("The same for consumer groups", 3, "groups", manage_groups),
-    "users": Load("`create_user` and `allow` for each", 3, "users", add_users),
+    "users": Load("`create_user` and `allow` for each", 3, "users", add_users, needs_users=True),
     "import": Load("`import`", 10, "topics and groups", import_definitions),
 }
 # fmt: on
