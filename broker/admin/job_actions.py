@@ -30,12 +30,12 @@ from dledger_py.broker.state.replies import Completed, Declined, Done, Reason, R
 from dledger_py.broker.store.queue_scans import read_record
 from dledger_py.remoting.commands.job_actions import (
     FURTHER_RANGES_MAX,
-    FurtherRanges,
     RESENT_OFFSETS_MAX,
     DiscardDeadLetters,
     Discarded,
     EndedWait,
     EndWait,
+    FurtherRanges,
     GetDeadLetterMarks,
     MarkResent,
     ResentOffsets,
