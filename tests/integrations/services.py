@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 
 from tests.polling import PATIENCE_S, block_until
-from tests.postgres import Postgres
+from toolchain.postgres import Postgres
 
 ALL_JOBS_FINISHED = "NOT EXISTS (SELECT FROM dledger_tasks WHERE status IN ('READY', 'RUNNING'))"
 

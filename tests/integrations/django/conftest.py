@@ -10,7 +10,7 @@ from django.db import connections
 from django.test import override_settings
 
 from tests.integrations.django.example import FOLDER, Example
-from tests.postgres import Postgres
+from toolchain.postgres import Postgres
 
 
 @pytest.fixture(scope="session")

@@ -9,9 +9,9 @@ from contextlib import closing
 
 import pytest
 
-from tests.postgres import Postgres
 from tests.tasks.databases.proxy import Proxy
 from tests.tasks.databases.short_times import SHORT_TIMES, forget_tables, shorten
+from toolchain.postgres import Postgres
 
 ON_POSTGRESQL = ("django", "sqlalchemy", "asyncpg")
 

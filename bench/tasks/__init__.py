@@ -1,0 +1,1 @@
+"""Compares typed tasks, with and without their table, with Procrastinate."""
