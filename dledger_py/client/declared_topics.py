@@ -60,6 +60,12 @@ def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
     return client.queues(topic)
 
 
+def cached_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
+    """Like `Client.queues`, but without waiting for the event loop if the route is known."""
+    route = client._client._services.routes.get_cached(topic)
+    return client.queues(topic) if route is None or route.inherited else route.read_queues
+
+
 def writable_groups(client: sync.Client, topic: str) -> set[str]:
     """Return the running broker groups that accept sends to *topic*, according to its route."""
     return {queue.broker for queue in client._call(_write_queues, topic)}

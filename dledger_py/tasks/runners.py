@@ -12,20 +12,19 @@ Invariants:
 import time
 from abc import ABC, abstractmethod
 from concurrent.futures import Future
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import anyio
 
 from dledger_py.client import Message
-from dledger_py.client.bridge import running_backend
 from dledger_py.client.worker_consumer import age_s, was_resent
 from dledger_py.tasks.attempts import Attempt
 from dledger_py.tasks.errors import TaskExpired, TaskLost
 from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.table import rules
 from dledger_py.tasks.table.claims import Claim, Decision
+from dledger_py.tasks.table.futures import wait_result
 from dledger_py.tasks.table.requests import is_valid_id
 from dledger_py.tasks.table.rows import Row, Status
 from dledger_py.tasks.table.rules import Verdict
@@ -130,14 +129,14 @@ class JobRunner(ABC):
     async def _revive(self, table: Table, body: TaskMessage) -> None:
         """Give the job of a resent dead letter a new message, which makes the letter invalid."""
         row = self.new_row(body)
-        if await _result(table.writer.change(body.id, partial(rules.revive, restored=row))):
+        if await wait_result(table.writer.change(body.id, partial(rules.revive, restored=row))):
             table.sender.send(self.topics(), [(row.id, row.token)])
 
 
 async def decision_of(change: Future[Decision]) -> Decision:
     """Wait for a decision. A row that is unavailable makes its message wait."""
     try:
-        return await _result(change)
+        return await wait_result(change)
     except RowUnavailable:
         return None, Verdict.WAIT
 
@@ -172,7 +171,7 @@ async def _attempt(attempt: Attempt, claim: Claim, call: Call) -> BaseException 
     if attempt.saved is None:
         attempt.save(error)
     assert attempt.saved is not None
-    await _result(attempt.saved)
+    await wait_result(attempt.saved)
     return error
 
 
@@ -195,17 +194,3 @@ def _has_expired(body: TaskMessage, message: Message) -> bool:
 
 def _as_outcome(objection: Exception) -> Exception:
     return objection if isinstance(objection, Reject | UnknownTask) else Reject(str(objection))
-
-
-async def _result[T](future: Future[T]) -> T:
-    """Wait for a result that another thread sets. A cancellation does not withdraw the change."""
-    backend = running_backend()
-    done, call_in_loop = backend.Event(), backend.scheduler()
-
-    def notify(_future: object) -> None:
-        with suppress(RuntimeError):  # The event loop has ended.
-            call_in_loop(done.set)
-
-    future.add_done_callback(notify)
-    await done.wait()
-    return future.result()

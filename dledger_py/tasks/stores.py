@@ -14,7 +14,7 @@ from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.sessions import SessionTable
 from dledger_py.tasks.table import requests
 from dledger_py.tasks.table.rows import Row
-from dledger_py.tasks.table.statements import Connection, Statements
+from dledger_py.tasks.table.statements import Connection, Statements, limited
 from dledger_py.tasks.table.tables import Table, table_in
 from dledger_py.tasks.topics import Send, TaskTopics
 
@@ -119,7 +119,7 @@ class Store:
 
     def read(self, job_id: str) -> Row | None:
         """Return a job's row as it has been committed."""
-        rows = self.table().callers_reads.run(lambda table: table.read([job_id]))
+        rows = self.table().callers_reads.run(limited(lambda table: table.read([job_id])))
         return rows[0] if rows else None
 
     def _sending[T](self, change: Change[T]) -> Callable[[], None]:

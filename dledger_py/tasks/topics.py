@@ -16,6 +16,7 @@ from dledger_py import client as async_client
 from dledger_py.client import AccessDenied, ClientError, NoRoute, Outgoing, Receipt
 from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import (
+    cached_queues,
     create_priority_topic,
     ensure_priority_topic,
     keep_priority_topic,
@@ -57,7 +58,7 @@ class TaskTopics:
         client, priorities, levels = self.client, self.priorities, len(self.priorities)
         keep_priority_topic(client, topic, priorities)
         try:
-            queues = client.queues(topic)
+            queues = cached_queues(client, topic)
         except NoRoute:
             create_priority_topic(client, topic, priorities)
             return

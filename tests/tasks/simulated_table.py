@@ -5,7 +5,8 @@ from collections import deque
 from contextlib import contextmanager
 from types import SimpleNamespace
 
-from attrs import define, evolve, field
+from attrs import define, field
+from msgspec.structs import replace
 
 from dledger_py.client import Receipt, SendUncertain
 from dledger_py.tasks.table.connections import TIMEOUT_S
@@ -45,7 +46,7 @@ class Database:
 
     def end_silent_transactions(self, draw):
         """A transaction without a client may still commit until the server's time limit."""
-        for transaction in [each for each in self.open if each.ends_at_s < math.inf]:
+        for transaction in [other for other in self.open if other.ends_at_s < math.inf]:
             if self.clock.now_s >= transaction.ends_at_s:
                 transaction.roll_back()
             elif transaction.is_complete and draw(0.2):
@@ -61,6 +62,7 @@ class Transaction:
     written: dict = field(factory=dict)
     ends_at_s: float = math.inf
     is_complete: bool = False
+    has_time_limits: bool = True
 
     def commit(self):
         for job_id, row in self.written.items():
@@ -85,7 +87,7 @@ class Transaction:
 
     def insert(self, rows):
         for row in rows:
-            pending = [each for other in self._others() for each in other.written.values() if each]
+            pending = [new for other in self._others() for new in other.written.values() if new]
             if any(_is_duplicate(row, other) for other in pending):
                 raise WouldWait
             if not any(_is_duplicate(row, other) for other in self._visible().values()):
@@ -107,15 +109,18 @@ class Transaction:
         if not skip_locked and len(rows) < len(self.read(ids)):
             raise WouldWait
         self.locked.update(row.id for row in rows)
-        return [evolve(row, arguments="") for row in rows]
+        return [replace(row, arguments="") for row in rows]
 
     def save(self, rows):
         for row in rows:
             assert row.id in self.locked
             if row.id in self.database.unwritable:
                 raise DatabaseFailure("a trigger has refused the row")
+            pending = [new for other in self._others() for new in other.written.values() if new]
+            if any(_is_duplicate(row, other) for other in pending):
+                raise WouldWait
             changes = {name: getattr(row, name) for name in CHANGING_COLUMNS}
-            self.written[row.id] = evolve(self._visible()[row.id], **changes)
+            self.written[row.id] = replace(self._visible()[row.id], **changes)
 
     def existing(self, column, values):
         return {getattr(row, column) for row in self._visible().values()} & set(values)
@@ -223,7 +228,11 @@ class Broker:
 
     def ready(self):
         now_s = self.clock.now_s
-        return [each for each in self.messages if each.lease is None and each.visible_at_s <= now_s]
+        return [
+            message
+            for message in self.messages
+            if message.lease is None and message.visible_at_s <= now_s
+        ]
 
     def count(self, *_):
         if self.is_down:

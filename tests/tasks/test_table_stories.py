@@ -18,7 +18,7 @@ from attrs import define, field
 from dledger_py.remoting.wire.properties import RESEND_KEYS
 from dledger_py.tasks import runners
 from dledger_py.tasks.messages import TaskMessage
-from dledger_py.tasks.table import background, claims, requests, rows, sender, sweeper, writer
+from dledger_py.tasks.table import background, requests, rows, sender, sweeper, writer
 from dledger_py.tasks.table.rows import Row, Status
 from dledger_py.tasks.table.rules import SILENCE_S
 from dledger_py.tasks.table.sender import Sender
@@ -171,7 +171,7 @@ class Story:
         assert self.clock.now_s >= row.due_s, "a job runs before it is due"
         assert not self.successes[job_id] or job_id in self.interrupted, "a finished job runs again"
         for other in (run for process in self.processes for run in process.runs):
-            assert other.job_id != job_id, "a job runs twice at once"
+            assert other.job_id != job_id, "two attempts of a job overlap"
             assert not (row.unique_hash and other.key == key), "two jobs with one key overlap"
         self.owed.discard(job_id)
         errors = [None, None, None, KeyError("price"), Postpone(after=2), Reject("invalid")]
@@ -294,7 +294,7 @@ class Story:
         if self.broker.dead_letters:
             body = self.broker.dead_letters.pop(0)
             row = self.database.rows.get(body.id)
-            is_free = not any(body.id in each.locked for each in self.database.open)
+            is_free = not any(body.id in other.locked for other in self.database.open)
             if row is not None and row.status == Status.FAILED and is_free and self.draw(0.5):
                 del self.database.rows[body.id]  # It has been pruned.
                 self.deleted.add(body.id)
@@ -398,13 +398,14 @@ def new_story(monkeypatch):
 
     for module in (writer, sweeper, requests):
         monkeypatch.setattr(module, "time", clock)
-    for module in (rows, claims, sweeper):
+    for module in (rows, sweeper):
         monkeypatch.setattr(module, "create_token", lambda: f"token{next(tokens)}")
-    monkeypatch.setattr(background.Background, "wake", lambda _: None)
+    monkeypatch.setattr(background.Background, "wake", lambda *_: None)
+    monkeypatch.setattr(writer, "GATHER_S_MAX", 0)
     monkeypatch.setattr(sender, "BURST_PAUSE_S", 0)
     monkeypatch.setattr(Sender, "wait_idle", lambda *_: None)
     monkeypatch.setattr(sweeper, "_has_effect", has_effect)
-    monkeypatch.setattr(runners, "_result", result_of)
+    monkeypatch.setattr(runners, "wait_result", result_of)
     monkeypatch.setattr(runners, "age_s", lambda _: 0)
     monkeypatch.setattr(runners, "fatal_reason", lambda *_: None)
     monkeypatch.setattr(runners.anyio, "get_cancelled_exc_class", lambda: CancelledError)

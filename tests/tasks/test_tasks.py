@@ -158,7 +158,7 @@ def test_new_tenants_do_not_wait_for_the_backlogs_of_busy_ones(app, note, calls,
 
 def test_a_bulk_enqueue_splits_what_one_batch_cannot_hold(app, note, rocketmq):
     jobs = app.enqueue_many(note.prepare(letter * 1_500_000) for letter in "abcd")
-    assert [[job.id] for job in jobs] == [[*each.keys] for each in rocketmq.messages(note.topic)]
+    assert [[job.id] for job in jobs] == [[*sent.keys] for sent in rocketmq.messages(note.topic)]
 
 
 def test_a_job_can_be_cancelled_during_its_delay(app, note, calls, rocketmq, rocketmq_worker):

@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask
-from django.tasks.signals import task_finished, task_started
+from django.tasks.signals import log_task_finished, task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
@@ -187,6 +187,11 @@ def _record_success(attempt: Attempt, result: TaskResult, value: object) -> None
 def _save(attempt: Attempt, error: BaseException | None) -> None:
     """Save the outcome before the receivers look at it, unless the database is down."""
     attempt.save(error)
-    if attempt.saved is not None:
+    if attempt.saved is not None and _has_receivers():
         with suppress(TimeoutError):
             attempt.saved.exception(max(0, min(SAVE_WAIT_S, attempt.remaining_s / 2)))
+
+
+def _has_receivers() -> bool:
+    """Check whether `task_finished` has a receiver besides Django's, which only logs."""
+    return any(entry[0][0] != id(log_task_finished) for entry in task_finished.receivers)

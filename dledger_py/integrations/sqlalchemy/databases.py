@@ -8,7 +8,7 @@ from typing import Any
 from attrs import frozen
 from sqlalchemy import Connection, Engine, MetaData, Table
 
-from dledger_py.integrations.sqlalchemy.statements import INSERTS, SqlAlchemyConnection
+from dledger_py.integrations.sqlalchemy.statements import DIALECTS, SqlAlchemyConnection
 from dledger_py.tasks.table import statements
 
 
@@ -24,7 +24,7 @@ class SqlAlchemyDatabase:
     def check(self) -> None:
         """Raise ValueError if the table cannot work in this database."""
         dialect, url = self.engine.dialect.name, self.engine.url
-        if dialect not in INSERTS:
+        if dialect not in DIALECTS:
             raise ValueError(f"the table of tasks needs PostgreSQL or SQLite, not {dialect}")
         is_in_memory = (
             ":memory:" in (url.database or ":memory:") or url.query.get("mode") == "memory"
@@ -37,7 +37,7 @@ class SqlAlchemyDatabase:
 
     def has(self, connection: Connection) -> bool:
         """Check whether *connection* reaches the same database, with whichever user and driver."""
-        return _place(self.engine) == _place(connection.engine)
+        return connection.engine is self.engine or _place(self.engine) == _place(connection.engine)
 
     def table_for(self, connection: Connection) -> Table:
         """Return the table with its schema, which a session's tenant then does not change."""

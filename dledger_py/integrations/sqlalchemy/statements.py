@@ -1,40 +1,34 @@
 """The statements of `tasks.table.statements`, for PostgreSQL and SQLite."""
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
-from functools import cache, cached_property
+from functools import cache
 from typing import Any, Final
 
 from sqlalchemy import Connection, Executable, Table, bindparam, false, or_, select, text
-from sqlalchemy.dialects.postgresql import Insert as PostgresqlInsert
 from sqlalchemy.dialects.sqlite import Insert as SqliteInsert
 
 from dledger_py.tasks.table import postgresql
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
 
-INSERTS: Final[dict[str, Callable[[Table], PostgresqlInsert | SqliteInsert]]] = {
-    "postgresql": PostgresqlInsert,
-    "sqlite": SqliteInsert,
-}
-"""The supported dialects."""
+DIALECTS: Final = ("postgresql", "sqlite")
 
 
-class _Queries:
+class _SqliteQueries:
     """The frequent statements. Building one takes longer than running it."""
 
-    def __init__(self, table: Table, dialect: str) -> None:
+    def __init__(self, table: Table) -> None:
         has_id = table.c.id.in_(bindparam("ids", expanding=True))
         without_arguments = select(*(column for column in table.c if column.name != "arguments"))
-        self.insert = INSERTS[dialect](table).on_conflict_do_nothing()
+        self.insert = SqliteInsert(table).on_conflict_do_nothing()
         self.read = select(table).where(has_id)
         self.read_without_arguments = without_arguments.where(has_id)
         self.save = table.update().where(table.c.id == bindparam("row_id"))
 
 
-_queries = cache(_Queries)
-_batch_sql = cache(postgresql.BatchSql)
+_sqlite_queries = cache(_SqliteQueries)
 _text = cache(text)
 
 
@@ -44,11 +38,13 @@ class SqlAlchemyStatements:
     def __init__(self, connection: Connection, table: Table) -> None:
         self._connection, self._table = connection, table
         self._is_sqlite = connection.dialect.name == "sqlite"
-        self._queries = _queries(table, connection.dialect.name)
 
     def insert(self, rows: Sequence[Row]) -> None:
+        if not self._is_sqlite:
+            self._connection.execute(_text(self._batch_sql.insert), postgresql.encode_rows(rows))
+            return
         names = self._table.c.keys()
-        self._connection.execute(self._queries.insert, [_values(row, names) for row in rows])
+        self._connection.execute(self._sqlite.insert, [_values(row, names) for row in rows])
 
     def lock_duplicate(self, row: Row) -> Row | None:
         columns = self._table.c
@@ -61,7 +57,7 @@ class SqlAlchemyStatements:
     def read(self, ids: Collection[str]) -> list[Row]:
         if not self._is_sqlite:
             return self._fetch(self._batch_sql.read, ids)
-        return self._rows(self._queries.read, {"ids": list(ids)})
+        return self._rows(self._sqlite.read, {"ids": list(ids)})
 
     def lock(self, ids: Collection[str], *, skip_locked: bool) -> list[Row]:
         if not self._is_sqlite:
@@ -69,14 +65,14 @@ class SqlAlchemyStatements:
             return self._fetch(sql.lock_available if skip_locked else sql.lock, ids)
         # SQLite can lock only the whole database, which any write does.
         self._connection.execute(self._table.delete().where(false()))
-        return self._rows(self._queries.read_without_arguments, {"ids": list(ids)})
+        return self._rows(self._sqlite.read_without_arguments, {"ids": list(ids)})
 
     def save(self, rows: Sequence[Row]) -> None:
         if not self._is_sqlite:
             self._connection.execute(_text(self._batch_sql.save), postgresql.encode_rows(rows))
             return
         values = [{"row_id": row.id, **_values(row, CHANGING_COLUMNS)} for row in rows]
-        self._connection.execute(self._queries.save, values)
+        self._connection.execute(self._sqlite.save, values)
 
     def existing(self, column: str, values: Collection[str]) -> set[str]:
         query = select(self._table.c[column]).where(self._table.c[column].in_(values))
@@ -89,7 +85,8 @@ class SqlAlchemyStatements:
         query = select(columns.id).where(
             columns.topic.in_(topics), columns.is_sent == is_sent, columns.check_at <= by_s
         )
-        return list(self._connection.scalars(query.order_by(columns.check_at).limit(limit)))
+        page = query.order_by(columns.check_at).limit(limit)
+        return list(self._connection.scalars(page))
 
     def prune(self, backend: str, *, before: datetime, limit: int) -> int:
         columns = self._table.c
@@ -103,13 +100,13 @@ class SqlAlchemyStatements:
             self._connection.execute(self._table.delete().where(columns.id.in_(ids)))
         return len(ids)
 
-    @cached_property
+    @property
+    def _sqlite(self) -> _SqliteQueries:
+        return _sqlite_queries(self._table)
+
+    @property
     def _batch_sql(self) -> postgresql.BatchSql:
-        parts = self._connection.schema_for_object(self._table), self._table.name
-        name = ".".join(
-            map(self._connection.dialect.identifier_preparer.quote, filter(None, parts))
-        )
-        return _batch_sql(name, tuple(self._table.c.keys()), ":{}")
+        return _batch_sql(self._table, self._connection.schema_for_object(self._table))
 
     def _fetch(self, sql: str, ids: Collection[str]) -> list[Row]:
         return postgresql.decode_rows(
@@ -130,22 +127,14 @@ class SqlAlchemyStatements:
 class SqlAlchemyConnection(SqlAlchemyStatements):
     """The statements on one of the table's own connections, which is in autocommit mode."""
 
-    _is_in_transaction = False
-
-    def read(self, ids: Collection[str]) -> list[Row]:
-        with self._limited():
-            return super().read(ids)
-
-    def overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
-    ) -> list[str]:
-        with self._limited():
-            return super().overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit)
+    @property
+    def has_time_limits(self) -> bool:
+        return not self._is_sqlite
 
     @contextmanager
     def transaction(self) -> Iterator[float]:
         """After a failure, closing the connection is the rollback."""
-        execute, self._is_in_transaction = self._connection.exec_driver_sql, True
+        execute = self._connection.exec_driver_sql
         if self._is_sqlite:
             execute("BEGIN IMMEDIATE")
             yield time.time()
@@ -153,14 +142,17 @@ class SqlAlchemyConnection(SqlAlchemyStatements):
             execute("BEGIN ISOLATION LEVEL READ COMMITTED")
             yield float(execute(postgresql.TIME_AND_LIMITS).one()[0])
         execute("COMMIT")
-        self._is_in_transaction = False
 
     def end_stuck_transactions(self) -> None:
         if not self._is_sqlite:
             self._connection.exec_driver_sql(postgresql.END_STUCK).all()
 
-    def _limited(self) -> AbstractContextManager[object]:
-        return nullcontext() if self._is_sqlite or self._is_in_transaction else self.transaction()
+
+@cache
+def _batch_sql(table: Table, schema: str | None) -> postgresql.BatchSql:
+    parts = (part.replace('"', '""') for part in (schema, table.name) if part)
+    name = ".".join(f'"{part}"' for part in parts)
+    return postgresql.BatchSql(name, table.c.keys(), ":{}")
 
 
 def _values(row: Row, names: Sequence[str]) -> dict[str, Any]:

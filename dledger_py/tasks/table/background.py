@@ -2,6 +2,7 @@
 
 import math
 import threading
+import time
 from collections.abc import Callable
 from contextvars import Context
 from typing import Final
@@ -27,10 +28,11 @@ class Background:
         self._woken = threading.Event()
         self._lock = threading.Lock()
         self._is_running = False
+        self._next_step_s = math.inf
 
-    def wake(self) -> None:
-        """Make sure that a step starts soon."""
-        if self._woken.is_set() and self._is_running:
+    def wake(self, by_s: float = -math.inf) -> None:
+        """Make sure that a step starts soon, or by the time *by_s* of the monotonic clock."""
+        if (self._woken.is_set() or self._next_step_s <= by_s) and self._is_running:
             return
         with self._lock:
             self._woken.set()
@@ -40,8 +42,10 @@ class Background:
 
     def _run(self) -> None:
         while True:
+            self._next_step_s = math.inf
             self._woken.clear()
             wait_s = self._step()
+            self._next_step_s = time.monotonic() + wait_s
             if self._woken.wait(min(wait_s, IDLE_S)) or wait_s < math.inf:
                 continue
             with self._lock:

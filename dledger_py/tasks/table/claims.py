@@ -4,15 +4,18 @@ Invariant: a row is renewed from its start until its outcome has been saved, by 
 waits for the brokers or for a task.
 """
 
+import itertools
 import os
+import secrets
 import socket
+from collections.abc import Iterator
 from concurrent.futures import Future
 from datetime import datetime
-from functools import partial
-from typing import Final
+from functools import cache, partial
+from typing import Final, NamedTuple
 
 from dledger_py.tasks.table import rules
-from dledger_py.tasks.table.rows import Row, create_token, describe_error
+from dledger_py.tasks.table.rows import Row, describe_error
 from dledger_py.tasks.table.rules import Rule, Situation, Verdict
 from dledger_py.tasks.table.tables import Table
 
@@ -32,7 +35,7 @@ class Claim:
 
     def __init__(self, table: Table, job_id: str, token: str) -> None:
         self._writer, self._job_id, self._token = table.writer, job_id, token
-        self._id = create_token()
+        self._id = f"{next(_process(os.getpid()).claims) % 2**48:012x}"
         self._renewals: Future[None] | None = None
 
     def ask(self) -> Future[Decision]:
@@ -51,7 +54,7 @@ class Claim:
     def start(self) -> Future[Decision]:
         """Start the job if its row allows that. The caller must then call `keep`."""
         rule = partial(rules.start, token=self._token, claim=self._id, worker_id=worker_id())
-        return self._decide(rule)
+        return self._decide(rule, is_start=True)
 
     def keep(self) -> None:
         """Renew the row until an outcome has been saved."""
@@ -78,12 +81,14 @@ class Claim:
         rule = partial(rules.postpone, claim=self._id, delay_s=0)
         self._writer.change(self._job_id, rule, patience_s=rules.ALIVE_S)
 
-    def _decide(self, rule: Rule[Verdict]) -> Future[Decision]:
+    def _decide(self, rule: Rule[Verdict], *, is_start: bool = False) -> Future[Decision]:
         def with_row(row: Row | None, situation: Situation) -> tuple[Row | None, Decision]:
             decision = rule(row, situation)
             return decision[0], decision
 
-        return self._writer.change(self._job_id, with_row, patience_s=LOCK_PATIENCE_S)
+        return self._writer.change(
+            self._job_id, with_row, patience_s=LOCK_PATIENCE_S, is_start=is_start
+        )
 
     def _end(self, rule: Rule[None]) -> Future[None]:
         saved = self._writer.change(self._job_id, rule)
@@ -94,4 +99,16 @@ class Claim:
 
 def worker_id() -> str:
     """Return the name of this process in `Row.worker_ids`."""
-    return f"{socket.gethostname()}:{os.getpid()}"
+    return _process(os.getpid()).name
+
+
+class _Process(NamedTuple):
+    name: str
+    claims: Iterator[int]
+    """They start at a random number, so that no other process has the same ones."""
+
+
+@cache
+def _process(pid: int) -> _Process:
+    """Make the system calls once. Each would let the writer start with a part of a batch."""
+    return _Process(f"{socket.gethostname()}:{pid}", itertools.count(secrets.randbits(48)))

@@ -39,28 +39,35 @@ _ROWS: Final = msgspec.json.Decoder(list[Row])
 
 
 class BatchSql:
-    """The statements that read, lock and save rows. Their parameters are `ids` and `rows`.
+    """The statements that insert, read, lock and save rows. Their parameter is `ids` or `rows`.
 
     *table* is quoted, and *parameter* formats the name of a parameter, as in `":{}"`.
     """
 
     def __init__(self, table: str, columns: Sequence[str], parameter: str) -> None:
         ids, rows = (f"CAST({parameter.format(name)} AS text)" for name in ("ids", "rows"))
-        is_listed = f"job.id = ANY(string_to_array({ids}, ','))"
 
-        def select(names: Sequence[str], locking: str) -> str:
-            query = f"SELECT {', '.join(names)} FROM {table} job WHERE {is_listed} {locking}"
-            return f"SELECT CAST(json_agg(found) AS text) FROM ({query}) found"
+        # Each row is looked up separately. Given a list of ids or an ordinary join, the planner
+        # reads the whole table while that has up to a few thousand rows.
+        def select(names: Sequence[str], ending: str) -> str:
+            return (
+                f"SELECT CAST(json_agg(found) AS text) FROM unnest(string_to_array({ids}, ',')) "
+                f"wanted, LATERAL (SELECT {', '.join(names)} FROM {table} WHERE id = wanted "
+                f"{ending}) found"
+            )
 
         without_arguments = [name for name in columns if name != "arguments"]
-        self.read = select(columns, "")
+        self.read = select(columns, "LIMIT 1")
         self.lock = select(without_arguments, "FOR UPDATE")
         self.lock_available = select(without_arguments, "FOR UPDATE SKIP LOCKED")
-        # Without the list of ids, the planner may read the whole table for the join.
+        new = f"json_populate_recordset(CAST(NULL AS {table}), CAST({rows} AS json)) new"
         self.save = (
             f"UPDATE {table} job SET {', '.join(f'{n} = new.{n}' for n in CHANGING_COLUMNS)} "
-            f"FROM json_populate_recordset(CAST(NULL AS {table}), CAST({rows} AS json)) new "
-            f"WHERE job.id = new.id AND {is_listed}"
+            f"FROM {new} WHERE job.id = ANY(ARRAY[new.id])"
+        )
+        listed = ", ".join(columns)
+        self.insert = (
+            f"INSERT INTO {table} ({listed}) SELECT {listed} FROM {new} ON CONFLICT DO NOTHING"
         )
 
 
@@ -70,8 +77,8 @@ def encode_ids(ids: Collection[str]) -> dict[str, str]:
 
 
 def encode_rows(rows: Sequence[Row]) -> dict[str, str]:
-    """Return the parameters of `BatchSql.save`."""
-    return {"rows": msgspec.json.encode(rows).decode(), **encode_ids([row.id for row in rows])}
+    """Return the parameters of `BatchSql.insert` and `BatchSql.save`."""
+    return {"rows": msgspec.json.encode(rows).decode()}
 
 
 def decode_rows(result: str | None) -> list[Row]:

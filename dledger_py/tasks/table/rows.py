@@ -8,7 +8,6 @@ from enum import StrEnum
 from typing import Final, Self
 
 import msgspec
-from attrs import frozen
 
 from dledger_py.client.logs import short_traceback
 from dledger_py.tasks.messages import TaskMessage, due_at
@@ -46,8 +45,7 @@ class Status(StrEnum):
     CANCELLED = "CANCELLED"
 
 
-@frozen(kw_only=True)
-class Row:
+class Row(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a task. Users' values are JSON text, because `jsonb` refuses some of them."""
 
     id: str
@@ -153,7 +151,7 @@ class Row:
 
 
 def create_token() -> str:
-    """Return a random `token` or `claim`."""
+    """Return a random `token`."""
     return secrets.token_hex(6)
 
 

@@ -22,7 +22,8 @@ from datetime import UTC, datetime
 from enum import Enum, auto
 from typing import Final
 
-from attrs import evolve, frozen
+from attrs import frozen
+from msgspec.structs import replace
 
 from dledger_py.tasks.table.rows import SEND_WAIT_S, Row, Status
 
@@ -96,8 +97,8 @@ def start(
     if row is None or verdict is not Verdict.RUN:
         return row, verdict
     if row.unique_hash != row.started_hash and row.started_hash in situation.started_hashes:
-        return evolve(row, is_sent=True, check_at=situation.now_s + START_WAIT_S), Verdict.WAIT
-    started = evolve(
+        return replace(row, is_sent=True, check_at=situation.now_s + START_WAIT_S), Verdict.WAIT
+    started = replace(
         row,
         status=Status.RUNNING.value,
         claim=claim,
@@ -135,21 +136,21 @@ def extend_expiry(row: Row, expires_at: datetime | None) -> Row:
     """Let a job that stands in for a new one live at least as long as that would."""
     if row.expires_at is None or (expires_at is not None and expires_at <= row.expires_at):
         return row
-    return evolve(row, expires_at=expires_at)
+    return replace(row, expires_at=expires_at)
 
 
 def renew(row: Row | None, situation: Situation, *, claim: str) -> tuple[Row | None, None]:
     """Record that the attempt *claim* is still running."""
     if row is None or not _is_running(row, claim):
         return row, None
-    return evolve(row, check_at=situation.now_s + SILENCE_S), None
+    return replace(row, check_at=situation.now_s + SILENCE_S), None
 
 
 def succeed(row: Row | None, situation: Situation, *, value: str) -> tuple[Row | None, None]:
     """Record a success, even if the attempt was presumed dead, because the work has been done."""
     if row is None or row.status == Status.SUCCESSFUL:
         return row, None
-    return evolve(_finished(row, situation, Status.SUCCESSFUL), return_value=value), None
+    return replace(_finished(row, situation, Status.SUCCESSFUL), return_value=value), None
 
 
 def fail(
@@ -160,7 +161,7 @@ def fail(
         return row, None
     if retry_in_s is None:
         return _finished(row, situation, Status.FAILED, error), None
-    return evolve(_waiting(row, situation, retry_in_s), errors=_errors_with(row, error)), None
+    return replace(_waiting(row, situation, retry_in_s), errors=_errors_with(row, error)), None
 
 
 def postpone(
@@ -169,14 +170,14 @@ def postpone(
     """Let the job wait again, and do not count the attempt *claim*."""
     if row is None or not _is_running(row, claim):
         return row, None
-    return evolve(_waiting(row, situation, delay_s), worker_ids=row.worker_ids[:-1]), None
+    return replace(_waiting(row, situation, delay_s), worker_ids=row.worker_ids[:-1]), None
 
 
 def mark_sent(row: Row | None, situation: Situation, *, token: str) -> tuple[Row | None, None]:
     """Record that the broker has stored the message with *token*."""
     if row is None or not needs_message(row, token):
         return row, None
-    return evolve(row, is_sent=True, check_at=max(situation.now_s, row.due_s) + START_WAIT_S), None
+    return replace(row, is_sent=True, check_at=max(situation.now_s, row.due_s) + START_WAIT_S), None
 
 
 def needs_message(row: Row, token: str) -> bool:
@@ -214,7 +215,7 @@ def retry(
         return row, True
     if row is None or row.status not in (Status.FAILED, Status.CANCELLED):
         return row, False
-    return evolve(_unsent(row, situation, token), topic=topic, expires_at=None), True
+    return replace(_unsent(row, situation, token), topic=topic, expires_at=None), True
 
 
 def revive(row: Row | None, situation: Situation, *, restored: Row) -> tuple[Row | None, bool]:
@@ -223,7 +224,7 @@ def revive(row: Row | None, situation: Situation, *, restored: Row) -> tuple[Row
     *restored* has been built from the dead letter, and replaces a row that is missing.
     """
     if row is None:
-        return evolve(_unsent(restored, situation, restored.token), expires_at=None), True
+        return replace(_unsent(restored, situation, restored.token), expires_at=None), True
     if row.status == Status.CANCELLED:
         return row, False
     return retry(row, situation, token=restored.token, topic=restored.topic)
@@ -246,11 +247,13 @@ def _count_deaths(row: Row) -> int:
 
 
 def _waiting(row: Row, situation: Situation, delay_s: float) -> Row:
-    return evolve(row, status=Status.READY.value, check_at=situation.now_s + delay_s + START_WAIT_S)
+    return replace(
+        row, status=Status.READY.value, check_at=situation.now_s + delay_s + START_WAIT_S
+    )
 
 
 def _unsent(row: Row, situation: Situation, token: str) -> Row:
-    return evolve(
+    return replace(
         row,
         status=Status.READY.value,
         finished_at=None,
@@ -261,7 +264,7 @@ def _unsent(row: Row, situation: Situation, token: str) -> Row:
 
 
 def _finished(row: Row, situation: Situation, status: Status, error: Error | None = None) -> Row:
-    return evolve(
+    return replace(
         row,
         status=status.value,
         errors=row.errors if error is None else _errors_with(row, error),

@@ -2,8 +2,8 @@
 
 Invariants:
 
-* A message is sent only for a row that has been read from the database, so never for one that was
-  rolled back, or whose transaction is still open.
+* A message is sent only for a row that has been read from the database or inserted in autocommit
+  mode, so never for one that was rolled back, or whose transaction is still open.
 * Each message is tried once. The sweeps find whatever has been left.
 """
 
@@ -25,6 +25,7 @@ from dledger_py.tasks.table import rules
 from dledger_py.tasks.table.background import Background
 from dledger_py.tasks.table.connections import LimitedConnection
 from dledger_py.tasks.table.rows import Row
+from dledger_py.tasks.table.statements import limited
 from dledger_py.tasks.table.writer import Writer
 from dledger_py.tasks.topics import Send, TaskTopics
 
@@ -50,6 +51,7 @@ class _Unsent:
     topics: TaskTopics
     job_id: str
     token: str
+    committed: Row | None = None
 
 
 class Sender:
@@ -67,6 +69,13 @@ class Sender:
         """Send the message of each row that has one of these pairs of an id and a token."""
         with self._lock:
             self._waiting.extend(_Unsent(topics, job_id, token) for job_id, token in tokens)
+        self._background.wake()
+
+    def send_committed(self, topics: TaskTopics, row: Row) -> None:
+        """Like `send`, for a row that is known to be committed, and so need not be read first."""
+        with self._lock:
+            kept = None if self._waiting else row  # A backlog of rows could fill the memory.
+            self._waiting.append(_Unsent(topics, row.id, row.token, kept))
         self._background.wake()
 
     @property
@@ -105,11 +114,13 @@ class Sender:
             return 0 if self._waiting else math.inf
 
     def _send_batch(self, batch: list[_Unsent]) -> None:
-        ids = {unsent.job_id for unsent in batch}
-        rows = {row.id: row for row in self._connection.run(lambda table: table.read(ids))}
+        rows = {unsent.job_id: unsent.committed for unsent in batch}
+        if ids := [job_id for job_id, row in rows.items() if row is None]:
+            stored = self._connection.run(limited(lambda table: table.read(ids)))
+            rows.update((row.id, row) for row in stored)
         by_topic = defaultdict[tuple[TaskTopics, str], list[Send]](list)
         for unsent in batch:
-            if (row := rows.get(unsent.job_id)) and rules.needs_message(row, unsent.token):
+            if (row := rows[unsent.job_id]) and rules.needs_message(row, unsent.token):
                 by_topic[unsent.topics, row.topic].extend(self._as_send(row))
         for (topics, _), sends in by_topic.items():
             if sends:

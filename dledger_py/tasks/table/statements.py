@@ -4,7 +4,7 @@ Any of them may raise any exception, hang, or take effect without a reply.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from typing import Protocol
 
@@ -45,10 +45,11 @@ class Statements(Protocol):
 
 
 class Connection(Statements, Protocol):
-    """A connection that belongs to the table.
+    """A connection that belongs to the table."""
 
-    Only `read` and `overdue` are used outside a transaction. They have its time limits too.
-    """
+    @property
+    def has_time_limits(self) -> bool:
+        """Whether the server ends a `transaction` that takes too long."""
 
     def transaction(self) -> AbstractContextManager[float]:
         """Run the block in a transaction, and yield the database's time in Unix seconds.
@@ -72,3 +73,13 @@ class Database(Protocol):
 
         It does not come from the application's pool, which busy tasks may have used up.
         """
+
+
+def limited[T](query: Callable[[Statements], T]) -> Callable[[Connection], T]:
+    """Give *query* the time limits of a transaction, if the database has any."""
+
+    def work(connection: Connection) -> T:
+        with connection.transaction() if connection.has_time_limits else nullcontext():
+            return query(connection)
+
+    return work

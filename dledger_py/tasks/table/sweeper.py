@@ -28,7 +28,7 @@ from dledger_py.tasks.table.background import start_thread
 from dledger_py.tasks.table.connections import TIMEOUT_S
 from dledger_py.tasks.table.rows import create_token, describe_error
 from dledger_py.tasks.table.sender import SEND_TIMEOUT_S
-from dledger_py.tasks.table.statements import Connection
+from dledger_py.tasks.table.statements import Connection, limited
 from dledger_py.tasks.table.tables import Table, flush_tables
 from dledger_py.tasks.topics import TaskTopics
 
@@ -116,7 +116,7 @@ class Sweeper:
         self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
     ) -> list[str]:
         return self.table.connection.run(
-            lambda table: table.overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit)
+            limited(lambda table: table.overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit))
         )
 
     def _repair(self, topics: Collection[str], *, is_sent: bool, by_s: float) -> int:

@@ -25,6 +25,7 @@ from attrs import define, field
 from dledger_py.client.logs import escaping_logger
 from dledger_py.tasks.table.background import Background
 from dledger_py.tasks.table.connections import LimitedConnection
+from dledger_py.tasks.table.futures import waking_together
 from dledger_py.tasks.table.rows import Row
 from dledger_py.tasks.table.rules import ALIVE_S, Rule, Situation
 from dledger_py.tasks.table.statements import Connection
@@ -32,6 +33,14 @@ from dledger_py.tasks.table.statements import Connection
 logger = escaping_logger(__name__)
 
 BATCH_CHANGES_MAX: Final = 500  # A transaction must end long before its time limit.
+
+GATHER_S_PER_JOB: Final = 0.001
+GATHER_S_MAX: Final = 0.02
+"""After several jobs have started together, how long the next transaction waits for their outcomes.
+
+Quick jobs then also finish together, and share their next pop. Otherwise, their batch splits
+further with every transaction.
+"""
 
 OUTAGE_PAUSE_S: Final = 0.5
 
@@ -59,6 +68,7 @@ class _Change:
     rule: Rule[Any]
     result: Future[Any] = field(factory=Future)
     every_s: float | None = None
+    is_start: bool = False
     gives_up_at_s: float = math.inf
     pauses: int = 0
     is_alone: bool = False
@@ -74,30 +84,41 @@ class Writer:
         self._waiting: list[tuple[float, int, _Change]] = []  # This is a heap.
         self._order = itertools.count()
         self._unfinished = 0
+        self._just_started, self._gather_until_s = set[str](), -math.inf
+        """The jobs whose outcomes the next transaction waits for, and until when."""
         self._responded_at_s = self._available_since_s = -math.inf
         self._log_level = logging.WARNING
 
     def change[T](
-        self, job_id: str, rule: Rule[T], *, within_s: float = 0, patience_s: float = math.inf
+        self,
+        job_id: str,
+        rule: Rule[T],
+        *,
+        within_s: float = 0,
+        patience_s: float = math.inf,
+        is_start: bool = False,
     ) -> Future[T]:
         """Apply *rule* to a row. Cancelling the result withdraws the change if that is possible.
 
         - *within_s*: how long the change may wait for others with which it can share a transaction.
         - *patience_s*: for how long the row may be locked or unwritable. See `RowUnavailable`.
+        - *is_start*: whether the job's outcome may follow immediately. See `GATHER_S_MAX`.
         """
-        change = _Change(job_id=job_id, rule=rule, gives_up_at_s=time.monotonic() + patience_s)
+        now_s = time.monotonic()
+        change = _Change(
+            job_id=job_id, rule=rule, is_start=is_start, gives_up_at_s=now_s + patience_s
+        )
         with self._lock:
             self._unfinished += 1
+            self._just_started.discard(job_id)
         change.result.add_done_callback(self._count_finished)
-        self._schedule(change, _next_multiple_s(within_s) if within_s else time.monotonic())
-        self._background.wake()
+        self._add(change, _next_multiple_s(within_s) if within_s else now_s)
         return change.result
 
     def repeat(self, job_id: str, rule: Rule[None], *, every_s: float) -> Future[None]:
         """Apply *rule* to a row at intervals, until the result is cancelled."""
         change = _Change(job_id=job_id, rule=rule, every_s=every_s)
-        self._schedule(change, _next_multiple_s(every_s))
-        self._background.wake()
+        self._add(change, _next_multiple_s(every_s))
         return change.result
 
     def wait_written(self, timeout_s: float) -> None:
@@ -110,10 +131,20 @@ class Writer:
 
     def write_due(self) -> float:
         """Run one transaction if a change is due, and return the seconds until the next one is."""
-        if batch := self._take_batch():
+        if time.monotonic() >= self._not_before_s and (batch := self._take_batch()):
             self._write(batch)
         with self._lock:
-            return max(0, self._waiting[0][0] - time.monotonic()) if self._waiting else math.inf
+            if not self._waiting:
+                return math.inf
+            return max(0, max(self._waiting[0][0], self._not_before_s) - time.monotonic())
+
+    @property
+    def _not_before_s(self) -> float:
+        return self._gather_until_s if self._just_started else -math.inf
+
+    def _add(self, change: _Change, at_s: float) -> None:
+        self._schedule(change, at_s)
+        self._background.wake(max(at_s, self._not_before_s))
 
     def _schedule(self, change: _Change, at_s: float) -> None:
         with self._lock:
@@ -154,8 +185,13 @@ class Writer:
         now_s = time.monotonic()
         self._available_since_s = now_s - self._available_s()
         self._responded_at_s, self._log_level = now_s, logging.WARNING
-        for change, result in zip(batch, results, strict=True):
-            self._conclude(change, result, now_s)
+        with self._lock:
+            self._just_started = {change.job_id for change in batch if change.is_start}
+            others = len(self._just_started) - 1
+            self._gather_until_s = now_s + min(others * GATHER_S_PER_JOB, GATHER_S_MAX)
+        with waking_together():
+            for change, result in zip(batch, results, strict=True):
+                self._conclude(change, result, now_s)
 
     def _available_s(self) -> float:
         now_s = time.monotonic()
@@ -217,11 +253,8 @@ def _apply(
     locked = connection.existing("id", absent) if (absent := ids - stored.keys()) else set()
     wanted = {row.started_hash for row in stored.values() if row.unique_hash != row.started_hash}
     hashes = [started_hash for started_hash in wanted if started_hash]
-    situation = Situation(
-        now_s=now_s,
-        available_s=available_s,
-        started_hashes=connection.existing("unique_hash", hashes) if hashes else (),
-    )
+    started = connection.existing("unique_hash", hashes) if hashes else set()
+    situation = Situation(now_s=now_s, available_s=available_s, started_hashes=started)
     rows: dict[str, Row] = dict(stored)
     results: list[object] = []
     for change in batch:

@@ -13,7 +13,7 @@ import pytest
 from django.contrib import admin as django_admin
 from django.core import checks
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import DataError, connections, transaction
 from django.db.models import F
 from django.tasks import default_task_backend, signals
 from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
@@ -154,6 +154,16 @@ def test_a_result_has_the_status_the_errors_and_the_value(shop):
     for unknown in ("", "a", "\0", 7, "\ud800"):
         with pytest.raises(TaskResultDoesNotExist):
             default_task_backend.get_result(unknown)
+
+
+def test_a_commit_that_rolls_back_sends_no_message(shop):
+    if (connection := connections[shop.alias]).vendor != "postgresql":
+        pytest.skip("a failed statement does not end the transaction")
+    with transaction.atomic(shop.alias), suppress(DataError), connection.cursor() as cursor:
+        shop.task("record").enqueue("rolled back")
+        cursor.execute("SELECT 1 / 0")
+    shop.task("record").enqueue("committed")
+    assert (["committed"], []) == (shop.run_all(), shop.rocketmq.dead_letters())
 
 
 def test_any_text_can_be_stored(shop):

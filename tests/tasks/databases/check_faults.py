@@ -4,9 +4,11 @@ import itertools
 from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
+from msgspec.structs import replace
 from sqlalchemy import text
 
 from dledger_py.tasks.table import postgresql, tables
+from dledger_py.tasks.table.sender import _Unsent
 from dledger_py.tasks.table.tables import flush_tables
 from tests.polling import block_until
 from tests.tasks.databases.proxy import KINDS
@@ -165,16 +167,34 @@ def test_the_server_ends_the_statements_that_wait_for_a_locked_table(shop, short
     waiting = "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     job = shop.enqueue("a")
     flush_tables()
-    connection = shop.driver.sweeper().table.connection
+    sweeper = shop.driver.sweeper()
+    unsent = _Unsent(sweeper.topics, job, "token")
+    sweeper.sweep()
     with shop.unpooled.begin() as migration:
         migration.execute(text(f"LOCK TABLE {shop.driver.table_name}"))
         for read in (
-            lambda table: table.read([job]),
-            lambda table: table.overdue([shop.topic], is_sent=False, by_s=0, limit=1),
+            lambda: sweeper.table.sender._send_batch([unsent]),
+            lambda: sweeper.sweep(is_full=False),
+            *([] if shop.kind == "django" else [shop.driver.task.job(job).status]),
         ):
             with pytest.raises(Exception, match=r"timeout|not responded"):
-                connection.run(read)
+                read()
             block_until(lambda: not shop.sql(waiting), interval_s=0.05, timeout_s=5)
+
+
+def test_a_batch_does_not_read_the_whole_table(shop):
+    job = shop.enqueue("a", delay=3600)
+    flush_tables()
+    ids = [str(number) for number in range(500)]
+    rows = shop.driver.sweeper().table.connection.run(lambda table: table.read([job]))
+    shop.driver.sweeper().table.connection.run(
+        lambda table: table.insert([replace(rows[0], id=job_id) for job_id in ids])
+    )
+    shop.sql("ANALYZE TASKS")
+    sql = postgresql.BatchSql(shop.driver.table_name, ["id"], ":{}")
+    parameters = postgresql.encode_ids(ids[:16]) | postgresql.encode_rows(rows)
+    for statement in (sql.read, sql.lock_available, sql.save):
+        assert "Seq Scan" not in str(shop.sql(f"EXPLAIN {statement}", **parameters))
 
 
 def test_the_table_s_transactions_ignore_the_server_s_isolation_level(shop, database):

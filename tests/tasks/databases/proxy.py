@@ -12,7 +12,7 @@ KINDS = ("fails", "has no reply", "hangs")
 
 @define(eq=False)
 class Fault:
-    """Affects one request. A request is whatever a client has sent at once."""
+    """Affects one request. A request is whatever a client has sent in one write."""
 
     kind: str
     requests_before: int
@@ -49,9 +49,9 @@ class Proxy:
         self.close_connections()
 
     def close_connections(self):
-        for each in list(self._sockets):
+        for connection in list(self._sockets):
             with suppress(OSError):
-                each.shutdown(socket.SHUT_RDWR)
+                connection.shutdown(socket.SHUT_RDWR)
 
     def close(self):
         self._listener.shutdown(socket.SHUT_RDWR)

@@ -65,7 +65,7 @@ class TableBackend(DledgerBackend):
             return as_result(stored.as_message(database), task, stored)
         result = as_result(message, task)
         task_enqueued.send_robust(type(self), task_result=result)
-        _send_on_commit(database, row.id, row.token)
+        _send_on_commit(database, row.id, row.token, inserted=row)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
@@ -117,11 +117,17 @@ class TableBackend(DledgerBackend):
             yield statements, row if row is not None and row.backend == self.alias else None
 
 
-def _send_on_commit(database: str, result_id: str, token: str) -> None:
+def _send_on_commit(database: str, result_id: str, token: str, inserted: Row | None = None) -> None:
+    connection = connections[database]
+    # The end of a transaction proves nothing. PostgreSQL's commit rolls back one that has failed.
+    committed = None if connection.in_atomic_block else inserted
+
     def send() -> None:
         table = table_in(DjangoDatabase(database))
-        table.sender.send(task_topics(), [(result_id, token)])
-        connection = connections[database]
+        if committed is None:
+            table.sender.send(task_topics(), [(result_id, token)])
+        else:
+            table.sender.send_committed(task_topics(), committed)
         if connection.vendor == "sqlite" and connection.is_in_memory_db():
             table.flush()  # In such a test database, a query fails while another thread writes.
 

@@ -6,7 +6,7 @@ from attrs import frozen
 from django.db import connections, router
 
 from dledger_py.integrations.django.table.models import TaskRecord
-from dledger_py.integrations.django.table.statements import ON_CONFLICT, DjangoConnection
+from dledger_py.integrations.django.table.statements import VENDORS, DjangoConnection
 from dledger_py.tasks.table.statements import Connection
 
 
@@ -47,7 +47,7 @@ def find_problems(alias: str) -> Iterator[str]:
     """Say why the table cannot work in a database, without connecting to it."""
     vendor, settings = connections[alias].vendor, connections[alias].settings_dict
     options = settings["OPTIONS"]
-    if vendor not in ON_CONFLICT:
+    if vendor not in VENDORS:
         yield f"the table of tasks needs PostgreSQL, SQLite or MySQL, not {vendor}"
     if not settings["AUTOCOMMIT"]:
         yield "the table of tasks needs AUTOCOMMIT, without which Django cannot report a commit"

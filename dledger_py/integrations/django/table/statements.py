@@ -3,12 +3,11 @@
 import json
 import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from datetime import datetime
 from functools import cache
 from typing import Any, Final
 
-from attrs import fields
 from django.db import connections, transaction
 from django.db.models import Q, QuerySet
 
@@ -17,16 +16,16 @@ from dledger_py.integrations.django.times import as_aware, as_project_time
 from dledger_py.tasks.table import postgresql
 from dledger_py.tasks.table.rows import CHANGING_COLUMNS, TIME_COLUMNS, Row
 
-COLUMNS: Final = tuple(field.name for field in fields(Row))
+COLUMNS: Final = Row.__struct_fields__
 COLUMNS_WITHOUT_ARGUMENTS: Final = tuple(name for name in COLUMNS if name != "arguments")
 
+VENDORS: Final = ("postgresql", "sqlite", "mysql")
+
 ON_CONFLICT: Final = {
-    "postgresql": "ON CONFLICT DO NOTHING",
     "sqlite": "ON CONFLICT DO NOTHING",
     # `INSERT IGNORE` would take a shared lock, and two callers would deadlock when they upgrade it.
     "mysql": "ON DUPLICATE KEY UPDATE id = id",
 }
-"""The supported vendors."""
 
 TIME_QUERIES: Final = {
     "postgresql": postgresql.TIME_AND_LIMITS,
@@ -39,9 +38,12 @@ class DjangoStatements:
 
     def __init__(self, alias: str) -> None:
         self._alias, self._connection = alias, connections[alias]
-        self._is_postgresql = self._connection.vendor == "postgresql"
+        self._is_postgresql: bool = self._connection.vendor == "postgresql"
 
     def insert(self, rows: Sequence[Row]) -> None:
+        if self._is_postgresql:
+            self._execute(_BATCH_SQL.insert, [postgresql.encode_rows(rows)])
+            return
         if self._connection.vendor == "mysql":
             rows = [row for row in rows if self.lock_duplicate(row) is None]
         if values := [self._values(row, COLUMNS) for row in rows]:
@@ -143,15 +145,9 @@ class DjangoStatements:
 class DjangoConnection(DjangoStatements):
     """The statements on one of the table's own connections."""
 
-    def read(self, ids: Collection[str]) -> list[Row]:
-        with self._limited():
-            return super().read(ids)
-
-    def overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
-    ) -> list[str]:
-        with self._limited():
-            return super().overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit)
+    @property
+    def has_time_limits(self) -> bool:
+        return self._is_postgresql
 
     @contextmanager
     def transaction(self) -> Iterator[float]:
@@ -168,10 +164,6 @@ class DjangoConnection(DjangoStatements):
         if self._is_postgresql:
             with self._connection.cursor() as cursor:
                 cursor.execute(postgresql.END_STUCK)
-
-    def _limited(self) -> AbstractContextManager[object]:
-        is_needed = self._is_postgresql and not self._connection.in_atomic_block
-        return self.transaction() if is_needed else nullcontext()
 
 
 _BATCH_SQL: Final = postgresql.BatchSql(TaskRecord._meta.db_table, COLUMNS, "%({})s")
