@@ -125,13 +125,13 @@ class Transaction:
     def existing(self, column, values):
         return {getattr(row, column) for row in self._visible().values()} & set(values)
 
-    def overdue(self, topics, *, is_sent, by_s, limit):
+    def overdue(self, topics, *, is_sent, by_s, skip, limit):
         rows = [
             row
             for row in self._visible().values()
             if row.topic in topics and row.is_sent == is_sent and (row.check_at or math.inf) <= by_s
         ]
-        return [row.id for row in sorted(rows, key=lambda row: row.check_at)[:limit]]
+        return [row.id for row in sorted(rows, key=lambda row: row.check_at)[skip:][:limit]]
 
     def prune(self, backend, *, before, limit):
         old = [

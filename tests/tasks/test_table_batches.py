@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dledger_py.tasks.messages import TaskMessage
-from dledger_py.tasks.table import futures, writer
+from dledger_py.tasks.table import futures, sweeper, writer
 from dledger_py.tasks.table.claims import Claim
 from dledger_py.tasks.table.rows import Row
 from tests.tasks.test_table_stories import TOPIC, new_story, wait_for  # noqa: F401
@@ -31,6 +31,17 @@ def add_row(story, job_id, unique_key=None):
 
 def start(story, row):
     return Claim(story.current, row.id, row.token).start()
+
+
+@pytest.mark.parametrize("problem", ["locked", "unwritable"])
+def test_a_sweep_looks_past_a_full_batch_of_bad_rows(story, monkeypatch, problem):
+    monkeypatch.setattr(sweeper, "SWEEP_ROWS_MAX", 2)
+    rows = [add_row(story, job_id) for job_id in "abcdefg"]
+    bad = story.database.begin().locked if problem == "locked" else story.database.unwritable
+    bad.update("abcdf")
+    story.clock.now_s += 10
+    story.current.sweeper.sweep(is_full=False)
+    assert ["e", "g"] == [row.id for row in rows if story.database.rows[row.id].token != row.token]
 
 
 def start_together(story, monkeypatch, job_ids):

@@ -79,13 +79,13 @@ class SqlAlchemyStatements:
         return set(self._connection.scalars(query))
 
     def overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, skip: int, limit: int
     ) -> list[str]:
         columns = self._table.c
         query = select(columns.id).where(
             columns.topic.in_(topics), columns.is_sent == is_sent, columns.check_at <= by_s
         )
-        page = query.order_by(columns.check_at).limit(limit)
+        page = query.order_by(columns.check_at).offset(skip).limit(limit)
         return list(self._connection.scalars(page))
 
     def prune(self, backend: str, *, before: datetime, limit: int) -> int:

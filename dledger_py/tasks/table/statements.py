@@ -33,9 +33,9 @@ class Statements(Protocol):
         """Return those *values* that a row has in *column*, which is `id` or `unique_hash`."""
 
     def overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, skip: int, limit: int
     ) -> list[str]:
-        """Return the ids of the rows with the earliest `check_at`, up to *by_s*."""
+        """Return one page of the ids of the rows whose `check_at` is up to *by_s*, in its order."""
 
     def prune(self, backend: str, *, before: datetime, limit: int) -> int:
         """Delete and count rows that had both finished and become due *before* that time.

@@ -28,7 +28,7 @@ from dledger_py.tasks.table.background import start_thread
 from dledger_py.tasks.table.connections import TIMEOUT_S
 from dledger_py.tasks.table.rows import create_token, describe_error
 from dledger_py.tasks.table.sender import SEND_TIMEOUT_S
-from dledger_py.tasks.table.statements import Connection, limited
+from dledger_py.tasks.table.statements import Connection, Statements, limited
 from dledger_py.tasks.table.tables import Table, flush_tables
 from dledger_py.tasks.topics import TaskTopics
 
@@ -106,23 +106,37 @@ class Sweeper:
         if is_full:
             counts.append(self._prune(now_s))
             for topic in self.topic_names:
-                if self._overdue([topic], is_sent=True, by_s=now_s, limit=1):
+                if self._overdue([topic], is_sent=True, by_s=now_s, skip=0, limit=1):
                     by_s = now_s - self._longest_wait_s(topic)
                     counts.append(self._repair([topic], is_sent=True, by_s=by_s))
             self.table.connection.run(lambda table: table.end_stuck_transactions())
         return max(counts) >= SWEEP_ROWS_MAX
 
     def _overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, skip: int, limit: int
     ) -> list[str]:
-        return self.table.connection.run(
-            limited(lambda table: table.overdue(topics, is_sent=is_sent, by_s=by_s, limit=limit))
-        )
+        def query(table: Statements) -> list[str]:
+            return table.overdue(topics, is_sent=is_sent, by_s=by_s, skip=skip, limit=limit)
+
+        return self.table.connection.run(limited(query))
 
     def _repair(self, topics: Collection[str], *, is_sent: bool, by_s: float) -> int:
-        """Send the overdue rows again, and return how many of them have been dealt with."""
-        if not (ids := self._overdue(topics, is_sent=is_sent, by_s=by_s, limit=SWEEP_ROWS_MAX)):
-            return 0
+        """Send a batch of overdue rows again, and return how many have been dealt with.
+
+        Rows that cannot be repaired stay overdue, so it looks past them until the batch is full.
+        """
+        repaired = skip = 0
+        while repaired < SWEEP_ROWS_MAX and not self._stopped.is_set():
+            ids = self._overdue(topics, is_sent=is_sent, by_s=by_s, skip=skip, limit=SWEEP_ROWS_MAX)
+            count = self._send_again(ids, by_s) if ids else 0
+            if count and not self.table.sender.is_succeeding:
+                return 0
+            repaired, skip = repaired + count, skip + len(ids) - count
+            if len(ids) < SWEEP_ROWS_MAX:
+                break
+        return repaired
+
+    def _send_again(self, ids: Collection[str], by_s: float) -> int:
         token = create_token()
         lost = describe_error(TaskLost("its workers have repeatedly died while it ran"))
         rule = partial(rules.repair, overdue_s=by_s, token=token, lost=lost)
@@ -133,7 +147,7 @@ class Sweeper:
             logger.info("sending %d jobs again that had no message", len(repaired))
             self.table.sender.send(self.topics, [(job_id, token) for job_id in repaired])
             self.table.sender.wait_idle(TIMEOUT_S)
-        return len(repaired) if self.table.sender.is_succeeding else 0
+        return len(repaired)
 
     def _prune(self, now_s: float) -> int:
         before = datetime.fromtimestamp(now_s, UTC) - self.keep_finished

@@ -83,13 +83,13 @@ class DjangoStatements:
         return set(records.values_list(column, flat=True))
 
     def overdue(
-        self, topics: Collection[str], *, is_sent: bool, by_s: float, limit: int
+        self, topics: Collection[str], *, is_sent: bool, by_s: float, skip: int, limit: int
     ) -> list[str]:
         # For `is_sent=True`, Django writes a condition for which SQLite does not use the index.
         records = self._records().filter(
             topic__in=topics, is_sent__in=[is_sent], check_at__lte=by_s
         )
-        return list(records.order_by("check_at").values_list("id", flat=True)[:limit])
+        return list(records.order_by("check_at").values_list("id", flat=True)[skip : skip + limit])
 
     def prune(self, backend: str, *, before: datetime, limit: int) -> int:
         time = as_project_time(before)
