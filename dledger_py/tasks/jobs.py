@@ -88,7 +88,7 @@ class Job[R]:
     def retry(self, *, session: object | None = None) -> bool:
         """Enqueue the job again if it has failed or was cancelled, and return whether it had.
 
-        It has all its attempts again, and neither expires nor has a unique key.
+        It has all its attempts again, and does not expire.
         """
         return self._store.apply(self._retrying(), session)
 

@@ -4,11 +4,13 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from dledger_py.tasks.messages import TaskMessage
 from dledger_py.tasks.table import futures, sweeper, writer
 from dledger_py.tasks.table.claims import Claim
 from dledger_py.tasks.table.rows import Row
+from dledger_py.tasks.table.rules import Verdict
 from tests.tasks.test_table_stories import TOPIC, new_story, wait_for  # noqa: F401
 
 
@@ -42,6 +44,14 @@ def test_a_sweep_looks_past_a_full_batch_of_bad_rows(story, monkeypatch, problem
     story.clock.now_s += 10
     story.current.sweeper.sweep(is_full=False)
     assert ["e", "g"] == [row.id for row in rows if story.database.rows[row.id].token != row.token]
+
+
+def test_a_retried_job_and_a_later_one_with_its_key_do_not_start_in_one_batch(story):
+    failed = add_row(story, "retried", "key")
+    story.database.rows[failed.id] = replace(failed, unique_hash=failed.failed_hash)
+    starts = [start(story, failed), start(story, add_row(story, "later", "key"))]
+    story.current.writer.write_due()
+    assert [Verdict.RUN, Verdict.WAIT] == [started.result(0)[1] for started in starts]
 
 
 def start_together(story, monkeypatch, job_ids):

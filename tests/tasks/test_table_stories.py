@@ -162,7 +162,8 @@ class Story:
             self.owed.discard(new.id)
 
     def start_run(self, job_id, token):
-        row, key = self.database.rows.get(job_id), self.keys[job_id]
+        row = self.database.rows.get(job_id)
+        key = None if job_id in self.deleted else self.keys[job_id]  # A dead letter has no key.
         assert job_id in self.committed, "a job runs although its transaction has not committed"
         assert row is not None
         assert row.status == Status.RUNNING, "a job runs although its row does not say so"
@@ -172,13 +173,13 @@ class Story:
         assert not self.successes[job_id] or job_id in self.interrupted, "a finished job runs again"
         for other in (run for process in self.processes for run in process.runs):
             assert other.job_id != job_id, "two attempts of a job overlap"
-            assert not (row.unique_hash and other.key == key), "two jobs with one key overlap"
+            assert not (key and other.key == key), "two jobs with one key overlap"
         self.owed.discard(job_id)
         errors = [None, None, None, KeyError("price"), Postpone(after=2), Reject("invalid")]
         error = None if self.is_calm else self.random.choice(errors)
         self.successes[job_id] += error is None
         ends_at_s = self.clock.now_s + self.random.choice([0, 0, 1, 5, 45])
-        return Run(job_id, key if row.unique_hash else None, ends_at_s, error)
+        return Run(job_id, key, ends_at_s, error)
 
     def settle(self, message, lease, error):
         if self.broker.is_down or message.lease is not lease or message not in self.broker.messages:

@@ -63,7 +63,7 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     run_after: datetime | None = None
     expires_at: datetime | None = None
     unique_hash: str | None = None
-    """Identifies the task and its `unique_key` until the job has finished. See `started_hash`."""
+    """Identifies the task and its `unique_key`. See also `started_hash` and `failed_hash`."""
 
     status: str = Status.READY.value
     enqueued_at: datetime
@@ -141,7 +141,15 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def started_hash(self) -> str | None:
         """The `unique_hash` from the first start on, which leaves the key free for one more job."""
-        return self.unique_hash and "*" + self.unique_hash[1:]
+        return self.unique_hash and "*" + self.unique_hash[1:32]
+
+    @property
+    def failed_hash(self) -> str | None:
+        """The `unique_hash` from a failure or a cancellation until a retry starts.
+
+        It is in no other job's way, but has the same `started_hash`.
+        """
+        return self.unique_hash and "-" + self.unique_hash[1:32] + self.id
 
     @property
     def last_traceback(self) -> str:

@@ -12,8 +12,8 @@ Invariants:
 * Every unfinished row has a time, `check_at`, by which it should have changed again.
 * An attempt keeps its job until it has been silent for `ALIVE_S`. Time during which the database
   did not respond is not silence.
-* Of the jobs with one unique key, at most one has not started, and at most one has started and not
-  finished. The first waits for the second.
+* Of the jobs with one unique key, at most one has started and not finished, and the others wait for
+  it. Apart from those that were retried by hand, at most one has not started.
 """
 
 import json
@@ -269,7 +269,7 @@ def _finished(row: Row, situation: Situation, status: Status, error: Error | Non
         status=status.value,
         errors=row.errors if error is None else _errors_with(row, error),
         finished_at=situation.now,
-        unique_hash=None,
+        unique_hash=None if status == Status.SUCCESSFUL else row.failed_hash,
         check_at=None,
     )
 

@@ -266,6 +266,8 @@ def _apply(
         results.append(result)
         if row is not None:
             rows[row.id] = row
+            if row.unique_hash is not None:  # A retried job in this batch may have the same key.
+                started.add(row.unique_hash)
     if changed := [row for row in rows.values() if row is not stored.get(row.id, row)]:
         connection.save(changed)
     if added := [row for row in rows.values() if row.id not in stored]:

@@ -200,6 +200,20 @@ def test_a_job_is_unique_until_it_has_started(shop):
     assert "third" == shop.run_all()[-1]
 
 
+def test_a_retried_job_waits_for_a_later_job_with_its_key(shop):
+    retried = shop.enqueue("retried", unique_key="order-17", delay=3600)
+    assert shop.driver.cancel(retried)
+    shop.sql("UPDATE TASKS SET run_after = NULL")
+    later = shop.enqueue("waits", unique_key="order-17")
+    with shop.worker():
+        shop.wait_status("RUNNING", later)
+        assert shop.driver.retry(retried)
+        shop.wait_status("SUCCESSFUL", shop.enqueue("without a key"))
+        assert "READY" == shop.status(retried)
+        shop.may_finish.set()
+        shop.wait_status("SUCCESSFUL", retried)
+
+
 def test_a_unique_job_that_is_waiting_starts_only_after_the_edit_has_committed(shop):
     if shop.direct.name == "sqlite":
         pytest.skip("an open transaction stops all jobs")
