@@ -348,6 +348,9 @@ def test_every_module_is_used() -> None:
     table = "dledger_py.integrations.django.table"  # Django imports these modules by their names.
     migrations = ("migrations.0001_initial", "migrations.0002_topics_and_claims")
     imported |= {f"{table}.{name}" for name in ("admin", "apps", "runner", *migrations)}
+    for name in ("django", "sqlalchemy", "procrastinate", "procrastinate_django"):
+        imported.add(f"bench.tasks.{name}_app")  # The benchmark's programs import these by name.
+    imported.add("bench.tasks.django_settings")
     imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
     for entry in COMMANDS.values():  # `dledger` imports these on first use.
         imported |= {f"dledger_py.cli.{name}" for name in (entry.module, *entry.subcommand_modules)}
