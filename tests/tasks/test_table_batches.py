@@ -11,11 +11,11 @@ from dledger_py.tasks.table import futures, sweeper, writer
 from dledger_py.tasks.table.claims import Claim
 from dledger_py.tasks.table.rows import Row
 from dledger_py.tasks.table.rules import Verdict
-from tests.tasks.test_table_stories import TOPIC, new_story, wait_for  # noqa: F401
+from tests.tasks.stories import TOPIC, wait_for
 
 
 @pytest.fixture
-def story(new_story):  # noqa: F811
+def story(new_story):
     story = new_story(0)
     story.current = story.processes[0]
     return story
