@@ -8,7 +8,6 @@ from enum import StrEnum
 from typing import Final, Self
 
 import msgspec
-from attrs import frozen
 
 from dledger_py.client.logs import short_traceback
 from dledger_py.tasks.messages import TaskMessage, due_at
@@ -46,8 +45,7 @@ class Status(StrEnum):
     CANCELLED = "CANCELLED"
 
 
-@frozen(kw_only=True)
-class Row:
+class Row(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a task. Users' values are JSON text, because `jsonb` refuses some of them."""
 
     id: str
@@ -65,7 +63,7 @@ class Row:
     run_after: datetime | None = None
     expires_at: datetime | None = None
     unique_hash: str | None = None
-    """Identifies the task and its `unique_key` until the job has finished. See `started_hash`."""
+    """Identifies the task and its `unique_key`. See also `started_hash` and `failed_hash`."""
 
     status: str = Status.READY.value
     enqueued_at: datetime
@@ -143,7 +141,15 @@ class Row:
     @property
     def started_hash(self) -> str | None:
         """The `unique_hash` from the first start on, which leaves the key free for one more job."""
-        return self.unique_hash and "*" + self.unique_hash[1:]
+        return self.unique_hash and "*" + self.unique_hash[1:32]
+
+    @property
+    def failed_hash(self) -> str | None:
+        """The `unique_hash` from a failure or a cancellation until a retry starts.
+
+        It is in no other job's way, but has the same `started_hash`.
+        """
+        return self.unique_hash and "-" + self.unique_hash[1:32] + self.id
 
     @property
     def last_traceback(self) -> str:
@@ -153,7 +159,7 @@ class Row:
 
 
 def create_token() -> str:
-    """Return a random `token` or `claim`."""
+    """Return a random `token`."""
     return secrets.token_hex(6)
 
 
