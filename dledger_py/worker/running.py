@@ -4,8 +4,9 @@ Invariants:
 
 * Start-up connects, runs the hooks, and then joins the consumer groups. Shutdown is the reverse,
   so a hook can use the client, and no async handler runs outside the hooks.
-* One task performs all of these steps. Once start-up is complete, that task is shielded from the
+* One task directs all of these steps. Once start-up is complete, that task is shielded from the
   application's cancellation, so outcomes are reported and shutdown hooks run.
+* The consumers open and close concurrently, so they wait for a silent broker only once.
 """
 
 import logging
@@ -29,6 +30,7 @@ from dledger_py.worker.host import Host, LeftCall
 from dledger_py.worker.options import checked_seconds
 from dledger_py.worker.statistics import WorkerStatistics
 from dledger_py.worker.threads import open_threads
+from dledger_py.worker.together import first_error, open_together
 
 logger = logging.getLogger(__name__)
 
@@ -167,14 +169,18 @@ class RunningWorker:
         invisible_s, hold_s = self._invisible_s, hold_time_s(self._handlers)
         await check_anyio()
         watch_executors()
-        async with AsyncExitStack() as consumers:
+        by_group: dict[str, list[Handler]] = {}
+        for handler in self._handlers:
+            by_group.setdefault(handler.group, []).append(handler)
+        managers = [
+            open_consumer(self.client, handlers, invisible_s=invisible_s, hold_s=hold_s)
+            for handlers in by_group.values()
+        ]
+        async with AsyncExitStack() as stack:
             if self._host and (watchdog := self._host.watchdog):
-                consumers.callback(watchdog.reset)  # A shutdown hook may block the loop.
-            for name in dict.fromkeys(handler.group for handler in self._handlers):
-                handlers = [handler for handler in self._handlers if handler.group == name]
-                consumer = await consumers.enter_async_context(
-                    open_consumer(self.client, handlers, invisible_s=invisible_s, hold_s=hold_s)
-                )
+                stack.callback(watchdog.reset)  # A shutdown hook may block the loop.
+            consumers = await stack.enter_async_context(open_together(managers))
+            for consumer, handlers in zip(consumers, by_group.values(), strict=True):
                 runners = [HandlerRunner(handler, caller, self._host) for handler in handlers]
                 self._groups.append(GroupRunner(consumer, runners))
             self._started.set()
@@ -192,10 +198,6 @@ class RunningWorker:
                     for group in self._groups:
                         tasks.start_soon(self._run_group, group)
                 timer.cancel_scope.cancel()
-            # The stack would close them in turn, and each would wait for a silent broker group.
-            async with anyio.create_task_group() as tasks:
-                for group in self._groups:
-                    tasks.start_soon(group.consumer.close)
 
     async def _cancel_after_drain(self) -> None:
         with self._drain:
@@ -211,7 +213,7 @@ class RunningWorker:
         try:
             await group.run()
         except Exception as errors:
-            self._fail(_first_error(errors))
+            self._fail(first_error(errors))
         finally:
             if not self._is_stopping:
                 name = group.consumer.group
@@ -258,10 +260,3 @@ async def _connect(connect: Connect, wait_s: float, stack: AsyncExitStack) -> Cl
             logger.log(level, "the worker cannot connect and will keep trying: %s", error)
             level = logging.DEBUG
         await anyio.sleep(RECONNECT_PAUSE_S)
-
-
-def _first_error(error: Exception) -> Exception:
-    """Unwrap exception groups. When a consumer fails, all its tasks raise the same error."""
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
-    return error

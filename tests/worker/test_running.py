@@ -14,6 +14,7 @@ import anyio
 import pytest
 
 from dledger_py.client import Client, ConsumerFailed, Message, NoNameServer, Sql, connect, sync
+from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.worker import Reject, Retry, Worker
 from dledger_py.worker import app as app_module
 from dledger_py.worker import running as running_module
@@ -661,3 +662,26 @@ async def test_no_consumer_group_waits_for_another_to_leave(rocketmq):
             patch.setattr(type(running.client._services.membership), "leave", leave_together)
 
     assert ["archive", "billing"] == sorted(left)
+
+
+@on_both_loops
+async def test_consumer_groups_share_their_first_heartbeats(rocketmq):
+    app, heartbeats, encode = Worker(), [], Heartbeats._body
+    names = [f"group{n}" for n in range(10)]
+    for name in names:
+
+        @app.handler("Orders", group=name)
+        async def handle(body: bytes): ...
+
+    def record(membership, groups):
+        heartbeats.append([group.data.group_name for group in groups])
+        return encode(membership, groups)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Heartbeats, "_body", record)
+        async with app.running(rocketmq.address) as running:
+            await running.client.send("Orders", b"a")
+            for name in names:
+                await rocketmq.assert_delivered("Orders", b"a", to=name)
+
+    assert [names] == [sorted(groups) for groups in heartbeats if groups]

@@ -54,7 +54,7 @@ class PopRoutes:
             if self._missing_topics:
                 with suppress(ClientClosed):  # `run` reports this.
                     await self.services.routes.add_creating_brokers()
-                    await self.services.membership.heartbeat(group=self.group)
+                    await self.services.membership.announce(self.group)
 
     async def run(self) -> None:
         """Report each broker group of each topic once, until cancelled."""
@@ -114,8 +114,9 @@ class PopRoutes:
                 level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
             )
             return []
-        if topic in self._found_topics():
-            await self.services.membership.register_with(route.addresses)
-        else:  # The client may be registered with the brokers, but not yet in this group.
-            await self.services.membership.heartbeat(route.addresses)
+        if topic in self._missing_topics and topic not in self._found_topics():
+            # The brokers may have ignored the subscription while its topic did not exist.
+            await self.services.membership.heartbeat(route.addresses, group=self.group)
+        else:
+            await self.services.membership.announce(self.group, route.addresses)
         return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]

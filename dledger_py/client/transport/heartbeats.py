@@ -6,6 +6,8 @@ Invariants:
   heartbeat is also sent as soon as the client joins a group or opens a connection. Like the Java
   client, this client also sends heartbeats to followers, so that consumers are already registered
   with the next leader. Brokers unregister a client when its connection closes.
+* Consumers that open at the same time share their first heartbeats, so a worker with many groups
+  does not send each of them many times.
 * If another client uses the same id, both clients receive every message, and the broker reports the
   conflict in its response. Both clients log the error. A consumer that joined within the last
   `NEW_CONSUMER_WINDOW_S` also fails, so that only the older consumer continues.
@@ -16,9 +18,10 @@ Invariants:
 """
 
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from functools import partial
+from typing import Any, Protocol
 
 import anyio
 from attrs import Factory, evolve, frozen
@@ -69,6 +72,10 @@ that are sent before then.
 """
 
 
+type _Send = Callable[[str], Coroutine[Any, Any, None]]
+"""Sends a heartbeat to an address."""
+
+
 class ConsumerOffsets(Protocol):
     """The offsets of a consumer that manages them itself."""
 
@@ -87,6 +94,8 @@ class _Membership:
     joined_at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
+    announced: dict[str, Connection] = Factory(dict)
+    """The connection on which each broker has last responded to a heartbeat with this group."""
 
 
 class Heartbeats:
@@ -112,6 +121,7 @@ class Heartbeats:
         """Whether every broker needs a heartbeat before the interval has passed."""
         self._cluster_brokers: tuple[str, ...] = ()
         self._registered: dict[str, Connection] = {}
+        self._announcing: defaultdict[str, anyio.Lock] = defaultdict(anyio.Lock)
         self._silent: set[str] = set()
         """The addresses that have not responded since a heartbeat timed out."""
         self._rejections: dict[str, str] = {}
@@ -257,22 +267,50 @@ class Heartbeats:
         Failures are only logged. A silent broker gets its heartbeat in the background, so that it
         does not delay each consumer that the client opens.
         """
+        send = partial(self._heartbeat, names=[group] if group in self._memberships else None)
+        await self._heartbeat_all(self._responsive(addresses), send)
+
+    async def announce(self, group: str, addresses: Iterable[str] | None = None) -> None:
+        """Like `heartbeat`, but only to the brokers that do not know *group* yet.
+
+        The groups that are announced at the same time share their heartbeats.
+        """
+        if (membership := self._memberships.get(group)) is None:
+            return
+
+        async def send(address: str) -> None:
+            async with self._announcing[address]:
+                if self._is_unknown(membership, address):
+                    groups = self._memberships.items()
+                    names = [name for name, other in groups if self._is_unknown(other, address)]
+                    await self._heartbeat(address, names)
+
+        targets = self._brokers() if addresses is None else addresses
+        if unknown := [address for address in targets if self._is_unknown(membership, address)]:
+            await self._heartbeat_all(self._responsive(unknown), send)
+
+    def _is_unknown(self, membership: _Membership, address: str) -> bool:
+        connection = self._pool.get_if_open(address)
+        return connection is None or membership.announced.get(address) is not connection
+
+    def _responsive(self, addresses: Iterable[str] | None) -> list[str]:
+        """Leave the silent brokers to the background task, and return the others."""
         # Keep the order of the routes, so that simulations are reproducible.
         targets = tuple(dict.fromkeys(self._brokers() if addresses is None else addresses))
         if silent := self._silent.intersection(targets):
             self._new_addresses |= silent
             self._wake.set()
-        await self._heartbeat_all([address for address in targets if address not in silent], group)
+        return [address for address in targets if address not in silent]
 
     def is_silent(self, address: str) -> bool:
         """Check whether *address* has not responded since a heartbeat timed out."""
         return address in self._silent
 
-    async def _heartbeat_all(self, addresses: Iterable[str], group: str | None = None) -> None:
+    async def _heartbeat_all(self, addresses: Iterable[str], send: _Send | None = None) -> None:
         with anyio.move_on_after(HEARTBEAT_TIMEOUT_S):
             async with anyio.create_task_group() as tasks:
                 for address in addresses:
-                    tasks.start_soon(self._heartbeat, address, group)
+                    tasks.start_soon(send or self._heartbeat, address)
 
     def raise_if_denied(self, group: str, addresses: Iterable[str]) -> None:
         """Raise AccessDenied if one of these brokers denied the last heartbeat for *group*."""
@@ -308,16 +346,16 @@ class Heartbeats:
         finally:
             self._pending_dials[address] -= 1
 
-    async def _heartbeat(self, address: str, group: str | None) -> None:
+    async def _heartbeat(self, address: str, names: Collection[str] | None = None) -> None:
+        """Register the groups with these *names*, or all groups on a new connection."""
         if self.on_heartbeat is not None:
             self.on_heartbeat(address)
         started_at, has_responded = anyio.current_time(), False
         try:
             connection = await self._connection(address)
-            if group in self._memberships and self._registered.get(address) is connection:
-                groups = [self._memberships[group]]
-            else:
-                groups = list(self._memberships.values())
+            if names is None or self._registered.get(address) is not connection:
+                names = self._memberships
+            groups = [self._memberships[name] for name in names if name in self._memberships]
             await connection.call(Heartbeat(), self._body(groups), timeout_s=HEARTBEAT_TIMEOUT_S)
             self._registered[address], has_responded = connection, True
             self._rejections.pop(address, None)
@@ -334,6 +372,8 @@ class Heartbeats:
         finally:
             if has_responded:
                 self._silent.discard(address)
+                for membership in groups:
+                    membership.announced[address] = connection
             elif anyio.current_time() - started_at >= HEARTBEAT_TIMEOUT_S / 2:
                 self._silent.add(address)
 
