@@ -1,21 +1,14 @@
-"""The pop consumer of `dledger_py.worker` and of Celery. It is not part of the public API."""
+"""The pop consumer of `dledger_py.worker`. It is not part of the public API."""
 
 import math
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import (
-    AbstractAsyncContextManager,
-    AbstractContextManager,
-    asynccontextmanager,
-    suppress,
-)
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime
 from typing import Final, Literal
 
 import anyio
 from attrs import asdict, evolve
 
-from dledger_py.client import sync
-from dledger_py.client.arguments import checked_integer
 from dledger_py.client.client import Client
 from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError
@@ -104,19 +97,6 @@ class WorkerConsumer(PopConsumer):
             report = self.amend(popped.message, report)
         super()._fail(message, report)
 
-    def set_concurrency(self, concurrency: int) -> None:
-        """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
-        self._concurrency = checked_integer("concurrency", concurrency, 1)
-        self._notify()
-
-    async def close(self) -> None:
-        """Close the consumer, which a worker may do before it exits the consumer's block."""
-        await self._close()
-
-    async def _close(self) -> None:
-        if not self._ended:
-            await super()._close()
-
     async def acquire_or_release(self, message: Message, slots: anyio.Semaphore) -> bool:
         """Acquire a slot for *message*, or return False if it was released to an idle worker."""
         try:
@@ -181,48 +161,6 @@ async def open_worker_consumer(
             yield consumer
 
 
-class BlockingWorkerConsumer(sync.PopConsumer):
-    """The synchronous view of a `WorkerConsumer`."""
-
-    _messages: WorkerConsumer
-
-    def set_concurrency(self, concurrency: int) -> None:
-        """Change the limit on unsettled messages, like `WorkerConsumer.set_concurrency`."""
-        self._thread.call(self._messages.set_concurrency, concurrency)
-
-
-def open_blocking_worker_consumer(
-    client: sync.Client,
-    group: str,
-    topic: str,
-    *,
-    concurrency: int,
-    invisible_s: float,
-    acks_late: bool,
-) -> AbstractContextManager[BlockingWorkerConsumer]:
-    """Like `open_worker_consumer`, for unordered tasks of any duration."""
-    manager = open_worker_consumer(
-        client._client,
-        group,
-        {topic: "*"},
-        concurrency=concurrency,
-        from_="first",
-        invisible_s=invisible_s,
-        ordered=False,
-        hold_s=HOLD_S_MAX,
-    )
-    return client._open_consumer(_holding_acks(manager, acks_late), BlockingWorkerConsumer)
-
-
-@asynccontextmanager
-async def _holding_acks(
-    manager: AbstractAsyncContextManager[WorkerConsumer], may_hold: bool
-) -> AsyncIterator[WorkerConsumer]:
-    async with manager as consumer:
-        consumer._outcomes.acknowledger.may_hold = may_hold
-        yield consumer
-
-
 def report_failure(message: Message, report: FailureReport) -> None:
     """Like `Message.nack`, for a popped message and a report that needs no amendment."""
     assert isinstance(message._source, PopConsumer)
@@ -247,8 +185,6 @@ def postpone(message: Received, reason: str) -> bool:
     Return False if it has waited long enough. See docs/decisions/worker-consumers.md.
     """
     consumer = message._checked_source()
-    if isinstance(consumer, sync._ThreadedSource):
-        return bool(consumer.thread.call(postpone, consumer.message, reason))
     assert isinstance(consumer, PopConsumer)
     popped = consumer._in_progress.get(id(message))
     if is_postponed := popped is None or postpone_popped(consumer, popped, reason):

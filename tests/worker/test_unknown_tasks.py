@@ -130,7 +130,7 @@ def test_unknown_tasks_of_a_higher_priority_do_not_starve_known_ones(rocketmq, m
             for message in islice(messages, 100):
                 if message.text == "known":
                     return
-                postpone(message, "no such task")
+                messages._thread.call(postpone, message._delivered(), "no such task")
     pytest.fail("the known task was not delivered")
 
 

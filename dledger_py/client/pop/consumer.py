@@ -298,19 +298,24 @@ class PopConsumer:
             raise StopAsyncIteration
         if not (prefetched_count := len(self._prefetch)) or self._free_slots() <= 0:
             return None
-        advanced_to_ms = self._probe.watch.advanced_to_ms if self._probe else 0
-        popped = self._prefetch.take(self._now(), advanced_to_ms)
+        popped = self._prefetch.take(self._now(), self._advanced_to_ms())
         if popped is None:
             if len(self._prefetch) < prefetched_count:  # Expired messages have been dropped.
                 self._notify()
             return None
+        self._start_delivery(popped)
         self._notify()
+        return popped.message
+
+    def _advanced_to_ms(self) -> int:
+        return self._probe.watch.advanced_to_ms if self._probe else 0
+
+    def _start_delivery(self, popped: PoppedMessage) -> None:
         self._in_progress[id(popped.message)] = popped
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
         if (tracer := self._services.tracer) is not None:
             tracer.record_delivery(popped.message, self.group)
-        return popped.message
 
     def _free_slots(self) -> int:
         """Return how many more messages the application may receive.
@@ -321,8 +326,15 @@ class PopConsumer:
         """
         reports = self._outcomes.pending - len(self._outcomes.stalled)
         if self._keyed or not self._ordered:
-            reports = max(0, reports - self._concurrency)
+            reports = max(0, reports - self._ahead_max())
         return self._concurrency - len(self._in_progress) - reports
+
+    def _ahead_max(self) -> int:
+        """Return how many messages may wait for quick handlers. As many outcomes may wait."""
+        return self._concurrency
+
+    def _count_receivers(self) -> int:
+        return self._receivers.count
 
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
@@ -459,8 +471,8 @@ class PopConsumer:
         for popped in self._prefetch.remove_other_tags():
             self._in_progress[id(popped.message)] = popped
             return_other_tag(self, popped, self._handed_over, ordered=popped.is_ordered)
-        self._sharer.watch()
         self._notify()
+        self._sharer.watch()
 
     def _release_successors(self, popped: PoppedMessage) -> None:
         """In ordered mode, release the successors of *popped* so that they cannot overtake it."""
@@ -504,8 +516,11 @@ class PopConsumer:
     async def _maintain_prefetched(self) -> None:
         while True:
             await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
-            self._outcomes.release(self._prefetch.overdue())
-            self._prefetch.keep_invisible()
+            self._check_prefetched()
+
+    def _check_prefetched(self) -> None:
+        self._outcomes.release(self._prefetch.overdue())
+        self._prefetch.keep_invisible()
 
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
@@ -568,10 +583,11 @@ class PopConsumer:
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
-        free_slots, receivers = self._free_slots(), self._receivers.count
+        free_slots, receivers = self._free_slots(), self._count_receivers()
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
             ahead = self._prefetch.count_ahead(queue, self._concurrency, self._now())
+            ahead = min(ahead, self._ahead_max())
             count = ahead + min(free_slots - len(self._prefetch), demand)
             # Every pop costs a replication round, so quick handlers get their messages in batches.
             is_early = count < min(ahead, POP_BATCH_SIZE) and self._prefetch.ready_count > 0

@@ -22,6 +22,7 @@ Invariants:
 import math
 from collections import deque
 from collections.abc import Callable, Container, Sequence
+from itertools import islice
 
 import anyio
 from attrs import define, field
@@ -163,11 +164,11 @@ class Prefetch:
         return unserved + max(0, self._window - len(self._waiting))
 
     def count_ahead(self, queue: Queue, slots: int, now: float) -> int:
-        """Return how many messages may wait for busy *slots*, which is 0 unless those are quick."""
+        """Return how many more messages busy *slots* will soon need, or 0 if they are slow."""
         if self.is_limited or self.order is not None:
             return 0
         backlog = self.backlogs.get(queue, 0)  # A long poll must not hoard a later burst.
-        return max(0, min(slots, self._count_recent_deliveries(now) - slots, backlog))
+        return max(0, min(self._count_recent_deliveries(now) - slots, backlog))
 
     def _count_recent_deliveries(self, now: float) -> int:
         oldest = now - HORIZON_S
@@ -225,12 +226,17 @@ class Prefetch:
                 FRESH_FRACTION, advanced_to_ms, popped
             ):
                 return None
-            del self._waiting[self._ready.popleft()]
-            self._record_delivery(popped, now)
-            return popped
+            return self.take_first(now)
         return None
 
-    def _record_delivery(self, popped: PoppedMessage, now: float) -> None:
+    def is_fresh(self, popped: PoppedMessage, now: float, advanced_to_ms: int) -> bool:
+        """Check whether *popped* may be delivered without a renewal. Any thread may call this."""
+        is_recent = _age_s(popped, now, advanced_to_ms) <= self.invisible_s * FRESH_FRACTION
+        return is_recent and now < popped.until and not popped.is_renewing
+
+    def take_first(self, now: float) -> PoppedMessage:
+        """Remove and return the first ready message, which is being delivered."""
+        del self._waiting[popped := self._ready.popleft()]
         if popped.renewals:
             self._window //= 2
         elif now - self._delivered_at < self.invisible_s * FRESH_FRACTION:
@@ -240,6 +246,7 @@ class Prefetch:
         self._count_recent_deliveries(now)
         if popped.is_ordered:
             self._delivered_by_key[popped.order_key] = popped
+        return popped
 
     def done(self, popped: PoppedMessage) -> None:
         """Complete *popped*. In ordered mode, this makes the queue's next message ready."""
@@ -283,9 +290,9 @@ class Prefetch:
         self._waiting.clear()
         return ready, successors
 
-    def ready(self) -> list[PoppedMessage]:
-        """Return the messages that wait only for the application."""
-        return list(self._ready)
+    def ready(self, start: int = 0) -> list[PoppedMessage]:
+        """Return the messages that wait only for the application, except for the first *start*."""
+        return list(islice(self._ready, start, None))
 
     def surrender(self, ready: Sequence[PoppedMessage]) -> list[PoppedMessage]:
         """Remove and return these *ready* messages and their successors, and stop prefetching."""

@@ -11,8 +11,7 @@ prefetch count and would give one worker all the tasks that become due together.
 Only the prefork pool calls a task's error callback. In the others, a task that raises SystemExit
 would keep its slot and its message for ever, so the wrappers call it for them.
 
-Each queue's thread waits for a message without receiving it, so two queues never take the same
-slot.
+Each queue's consumer only announces its messages, so two queues never take the same slot.
 """
 
 import logging

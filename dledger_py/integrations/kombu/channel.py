@@ -19,9 +19,8 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
-from dledger_py.client import ClientError, NoRoute
+from dledger_py.client import ClientError, Message, NoRoute
 from dledger_py.client.declared_topics import current_queues
-from dledger_py.client.sync import Message
 from dledger_py.client.worker_consumer import is_redelivered, was_resent
 from dledger_py.integrations.kombu import arguments as shared
 from dledger_py.integrations.kombu import dead_letters, formats, work_queues

@@ -22,8 +22,7 @@ from typing import Final, Protocol
 
 from attrs import frozen
 
-from dledger_py.client import ClientError
-from dledger_py.client.sync import Message
+from dledger_py.client import ClientError, Message
 from dledger_py.client.worker_consumer import is_redelivered, was_resent
 from dledger_py.integrations.kombu import work_queues
 from dledger_py.integrations.kombu.arguments import TTL_MS_MAX, DeadLetterRule

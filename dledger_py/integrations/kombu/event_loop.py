@@ -58,8 +58,10 @@ class LoopReader:
             self._hub.remove(self._receiver)
 
     def _on_readable(self) -> None:
+        if self._deliver_one():
+            return  # The loop handles results and a shutdown, and finds the socket still readable.
         with suppress(BlockingIOError):
             self._receiver.recv(1)
         self._is_scheduled = False
-        if self._deliver_one():
-            self.wake()  # The loop handles results and a shutdown before the next message.
+        if self._deliver_one():  # Its message has arrived while a delivery was still scheduled.
+            self.wake()

@@ -12,7 +12,7 @@ Invariants:
 
 from contextlib import ExitStack, suppress
 from datetime import datetime
-from threading import Event, Thread
+from threading import Event
 from typing import Final
 
 from kombu.exceptions import ChannelError
@@ -20,6 +20,7 @@ from kombu.exceptions import ChannelError
 from dledger_py.client import (
     AccessDenied,
     ClientClosed,
+    Message,
     NoRoute,
     Receipt,
     UnsupportedCompression,
@@ -27,8 +28,9 @@ from dledger_py.client import (
 )
 from dledger_py.client.declared_topics import current_queues, keep_priority_topic, optional_priority
 from dledger_py.client.gaps import count_backlog
-from dledger_py.client.sync import Client, Message
-from dledger_py.client.worker_consumer import open_blocking_worker_consumer, postpone, was_run_early
+from dledger_py.client.sync import Client
+from dledger_py.client.thread_consumer import open_thread_consumer
+from dledger_py.client.worker_consumer import postpone, was_run_early
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.settings import Settings
@@ -41,9 +43,6 @@ DEFAULT_PREFETCH: Final = 64
 
 UNSETTLED_MAX: Final = 65_535
 """The number of unsettled messages per queue in that case. This is AMQP's largest limit."""
-
-WATCH_S: Final = 1.0
-"""How long a consumer may continue to ask for a message after its worker has become busy."""
 
 PURGE_CONCURRENCY: Final = 256
 PURGE_IDLE_S: Final = 2.0
@@ -153,26 +152,23 @@ class WorkConsumer:
     """A Celery worker sets this if all its tasks are acknowledged only after they have run."""
 
     def __init__(self, settings: Settings, topic: str, prefetch_count: int, arrived: Event) -> None:
-        self._arrived = arrived
         self._unsettled: dict[int, Message] = {}
         self._concurrency = prefetch_count or DEFAULT_PREFETCH
-        self._may_be_ready = True
-        self._wanted = Event()
         self.is_stopped = False
         with ExitStack() as stack:
             client = settings.new_client()
             stack.callback(client.close)
-            consumer = open_blocking_worker_consumer(
+            consumer = open_thread_consumer(
                 client,
                 formats.worker_group(topic),
                 topic,
                 invisible_s=settings.invisible_s,
                 concurrency=self._concurrency,
                 acks_late=self.acks_late,
+                on_ready=arrived.set,
             )
             self._messages = stack.enter_context(consumer)
             self._stack = stack.pop_all()
-        Thread(target=self._watch, name=f"dledger {topic}", daemon=True).start()
 
     @property
     def is_finished(self) -> bool:
@@ -186,56 +182,50 @@ class WorkConsumer:
         """
         if (concurrency := prefetch_count or UNSETTLED_MAX) != self._concurrency:
             self._concurrency = concurrency
-            self._messages.set_concurrency(concurrency)
-        while self._may_be_ready:
-            if (message := self._messages.receive_nowait()) is None:
-                self._may_be_ready = False
-                break
+            self._messages.call(self._messages.set_concurrency, concurrency)
+        while (message := self._messages.take()) is not None:
             self._unsettled[id(message)] = message
             try:
                 return message, read_payload(message)
             except (ValueError, UnsupportedCompression) as error:
                 self.reject(message, str(error))
-        self._wanted.set()
         return None
 
     def pause(self) -> None:
         """Stop watching until the next `take`, so that a busy worker does not ask for messages."""
-        self._wanted.clear()
-        if self.is_stopped:  # The watching thread must wake up in order to exit.
-            self._wanted.set()
+        self._messages.pause()
 
     def ack(self, message: Message) -> None:
         """Remove a message from the queue."""
         if self._unsettled.pop(id(message), None):
-            message.ack()
+            self._messages.acknowledge(message)
 
     def requeue(self, message: Message) -> None:
         """Deliver a message again, and count a failed attempt."""
         if self._unsettled.pop(id(message), None):
-            message.nack(retry_after=REQUEUE_DELAY_S if message.delivery_attempt > 1 else 0)
+            delay_s = REQUEUE_DELAY_S if message.delivery_attempt > 1 else 0
+            self._messages.call(message.nack, retry_after=delay_s)
 
     def reject(self, message: Message, reason: str) -> None:
         """Make a message a dead letter."""
         if self._unsettled.pop(id(message), None):
-            message.reject(reason)
+            self._messages.call(message.reject, reason)
 
     def release(self, message: Message) -> None:
         """Return a message without counting an attempt."""
         if self._unsettled.pop(id(message), None):
-            message.release()
+            self._messages.call(message.release)
 
     def postpone(self, message: Message, reason: str) -> bool:
         """Return a message with a delay, or keep it and return False if it has waited enough."""
-        if is_postponed := postpone(message, reason):
+        if is_postponed := self._messages.call(postpone, message, reason):
             self._unsettled.pop(id(message), None)
         return is_postponed
 
     def stop(self) -> None:
         """Stop receiving. Messages that were taken can still be settled."""
         self.is_stopped = True
-        self._messages.stop()
-        self._wanted.set()
+        self._messages.stop_soon()
 
     def close(self) -> None:
         """Return all unsettled messages, wait for pending acknowledgements, and disconnect."""
@@ -243,11 +233,3 @@ class WorkConsumer:
             self.stop()
             for message in list(self._unsettled.values()):
                 self.release(message)
-
-    def _watch(self) -> None:
-        with suppress(ClientClosed):
-            while self._wanted.wait() and not self.is_stopped:
-                if self._messages.wait_ready(WATCH_S):
-                    self.pause()
-                    self._may_be_ready = True
-                    self._arrived.set()
