@@ -77,6 +77,7 @@ from dledger_py.client.pop.receivers import Receivers
 from dledger_py.client.pop.routes import PopRoutes
 from dledger_py.client.pop.sequence import PendingPop, PopSequence, SequenceFields
 from dledger_py.client.pop.sharing import Sharer
+from dledger_py.client.pop.splits import POP_BATCH_SIZE, Split, share_of, split_after
 from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
@@ -101,9 +102,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 logger = escaping_logger(__name__)
-
-POP_BATCH_SIZE = 32
-"""The maximum number of messages that brokers return for one pop."""
 
 POP_CODES = (
     ResponseCode.SUCCESS,
@@ -169,8 +167,7 @@ class PopConsumer:
     ) -> None:
         self.group = group
         self._probe: Probe | None = None
-        self._services = services
-        self._subscriptions = subscriptions
+        self._services, self._subscriptions = services, subscriptions
         self._tags = {topic: GroupTags(group, item) for topic, item in subscriptions.items()}
         self._invisible_ms = int(invisible_s * 1000)
         self._hold_s = hold_s
@@ -234,6 +231,7 @@ class PopConsumer:
         self._postponing_until = self._now()
         self._handed_over: deque[str] = deque(maxlen=HANDOVERS_MAX)
         self._pending_pops: list[PendingPop] = []
+        self._splits: dict[Queue, Split | None] = {}
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
@@ -487,7 +485,10 @@ class PopConsumer:
         self._outcomes.release(self._prefetch.surrender(ready))
 
     def _count_pops(self, queue: Queue) -> int:
-        return sum(pop.queue == queue for pop in self._pending_pops)
+        return len(self._pops_of(queue))
+
+    def _pops_of(self, queue: Queue) -> list[PendingPop]:
+        return [pop for pop in self._pending_pops if pop.queue == queue]
 
     # --- popping ---------------------------------------------------------------------------------
 
@@ -534,17 +535,23 @@ class PopConsumer:
             if not self._stopping:
                 self._abort(ConsumerFailed("the client was closed before its consumer"))
 
-    async def _pop_until_stopped(self, queue: Queue, subscription: Subscription) -> None:
+    async def _pop_until_stopped(
+        self, queue: Queue, subscription: Subscription, *, is_extra: bool = False
+    ) -> None:
+        """Pop whenever there is demand. An extra loop of a `Split` ends when there is none."""
         failures = 0
         sequence = PopSequence(self._services.pool.environment.randbits, ordered=self._ordered)
         while True:
-            while not self._stopping and not (count := self._pop_size(queue)):
+            while not self._stopping and not (count := self._pop_size(queue, failures > 0)):
+                if is_extra and not failures:
+                    return
                 await self._wait()
             if self._stopping:
                 return
             if self._suspects.is_paused:
                 await anyio.sleep(CHECK_S)
                 continue
+            self._start_extra_loops(queue, subscription)
             try:
                 await self._pop(queue, subscription, count, sequence)
                 failures = 0
@@ -555,6 +562,7 @@ class PopConsumer:
                     self._abort(failure)
                     return
                 failures += 1
+                self._splits[queue] = None
                 level = logging.WARNING if failures == 3 else logging.DEBUG
                 logger.log(
                     level,
@@ -564,6 +572,13 @@ class PopConsumer:
                     error,
                 )
                 await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
+
+    def _start_extra_loops(self, queue: Queue, subscription: Subscription) -> None:
+        """Let the first pop of a `Split` start the others."""
+        if (split := self._splits.get(queue)) and not self._count_pops(queue):
+            extra_loop = partial(self._pop_until_stopped, queue, subscription, is_extra=True)
+            for _ in range(split.pops - 1):
+                self._services.tasks.start_soon(extra_loop)
 
     def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
         """Return the consumer's failure if repeating the pop cannot help."""
@@ -581,8 +596,11 @@ class PopConsumer:
             )
         return None
 
-    def _pop_size(self, queue: Queue) -> int:
-        """Return how many messages to request in the next pop, or 0 if none should start yet."""
+    def _pop_size(self, queue: Queue, has_failed: bool) -> int:
+        """Return how many messages to request in the next pop, or 0 if none should start yet.
+
+        A loop that *has_failed* waits for no other, because only its pops recover its messages.
+        """
         free_slots, receivers = self._free_slots(), self._count_receivers()
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
@@ -592,9 +610,11 @@ class PopConsumer:
             # Every pop costs a replication round, so quick handlers get their messages in batches.
             is_early = count < min(ahead, POP_BATCH_SIZE) and self._prefetch.ready_count > 0
             self._outcomes.acknowledger.hold(is_early)
-            return 0 if is_early else max(0, min(POP_BATCH_SIZE, count))
+            if is_early or count <= 0:
+                return 0
+            return share_of(count, self._splits.get(queue), self._pops_of(queue)) or int(has_failed)
         demand = self._prefetch.demand(queue.topic, max(0, min(receivers, free_slots)))
-        requested = sum(pop.messages_max for pop in self._pending_pops if pop.queue == queue)
+        requested = sum(pop.messages_max for pop in self._pops_of(queue))
         needs_pop = not requested or demand - requested >= POP_BATCH_SIZE
         return min(POP_BATCH_SIZE, demand) if needs_pop else 0
 
@@ -608,7 +628,7 @@ class PopConsumer:
         sent_tags = tags.encoded()
         count = min(POP_BATCH_SIZE, count + tags.extra_count(queue))
         request = self._request(subscription, count, sequence.next_fields(), born_ms)
-        pop = PendingPop(queue, count, anyio.current_time())
+        pop = PendingPop(queue, count, self._now())
         self._pending_pops.append(pop)
         try:
             reply = await self._services.requester.request_once(
@@ -621,12 +641,22 @@ class PopConsumer:
         tags.update(sent_tags, reply.header.group_tags)
         sequence.record_response()
         self._prefetch.backlogs[queue] = reply.header.rest_num
+        self._splits[queue] = None
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
             if subscription.tags and not self._services.requester.is_apache(queue):
                 tags.mark(queue, popped_messages)
-            transit_s = longest_transit_s(len(reply.body), anyio.current_time() - pop.started_at)
+            waited_s = self._now() - pop.started_at
+            transit_s = longest_transit_s(len(reply.body), waited_s)
+            if popped_messages and not self._ordered:
+                self._splits[queue] = split_after(
+                    messages=len(popped_messages),
+                    size_bytes=len(reply.body),
+                    waited_s=waited_s,
+                    messages_max=min(reply.header.rest_num, self._concurrency + self._ahead_max()),
+                    bytes_max=self._prefetch.bytes_max,
+                )
             for popped in popped_messages:
                 popped.hold_s, popped.transit_s = hold_s, transit_s
             if self._is_leaving:
@@ -636,6 +666,7 @@ class PopConsumer:
                 is_suspect = bool(reply.header.suspect and popped_messages)
                 self._suspects.screen(popped_messages, accept, is_suspect=is_suspect)
                 await self._prefetch.detect_priorities(queue, popped_messages)
+                await anyio.lowlevel.checkpoint()  # The handlers start before the next pop does.
         elif anyio.current_time() - pop.started_at < EMPTY_RESPONSE_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._needs_client_time ^= {queue}

@@ -17,6 +17,7 @@ from dledger_py.remoting.commands.pop import BatchAcks, decode_handle
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops
+from tests.polling import wait_until
 
 POP, ACK, CHANGE, ACK_ALL, SEND_BACK = 200050, 200051, 200053, 200151, 36
 QUEUE = Queue("t", "broker-a", 0)
@@ -195,6 +196,7 @@ async def test_a_closing_consumer_returns_undelivered_messages() -> None:
     async with harness() as (broker, mq):
         async with mq.pop_consumer("g", "t", ordered=True) as messages:
             (await anext(messages)).ack()
+            await wait_until(lambda: len(broker.attempts) > 1)  # A long poll is pending.
         assert sorted(broker.changes) == [(1, 12_000), (2, 1)]
 
 

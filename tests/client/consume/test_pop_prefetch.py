@@ -2,186 +2,40 @@
 
 import math
 import re
-from collections import Counter
 from contextlib import asynccontextmanager
-from functools import partial
-from itertools import count, cycle
-from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from itertools import cycle
 
 import pytest
 import trio
 
-from dledger_py.client.consume.assignment import Services
-from dledger_py.client.environment import DEFAULT_ENVIRONMENT
-from dledger_py.client.errors import CallTimedOut, ResponseError
+from dledger_py.client.errors import CallTimedOut
 from dledger_py.client.pop.consumer import open_pop_consumer
 from dledger_py.client.pop.options import pop_options
-from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
-from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.worker_consumer import open_worker_consumer
-from dledger_py.remoting.commands.pop import (
-    AckMessage,
-    AckMessages,
-    InvisibleTimeReply,
-    PollingInfo,
-    PollingInfoReply,
-    PopReply,
-    ReportFailure,
-    decode_handle,
+from tests.client.consume.pop_broker import (
+    INVISIBLE_S,
+    LATENCY_S,
+    Broker,
+    fake_client,
 )
-from dledger_py.remoting.wire.message import encode_record
-
-INVISIBLE_S = 6
-LATENCY_S = 0.002
-EPOCH_MS = 1_700_000_000_000
-
-
-class Broker:
-    """An in-memory broker with one queue per topic.
-
-    Like Apache's broker, it keeps a pop suspended after the consumer has left.
-    """
-
-    def __init__(self, **messages: int) -> None:
-        self.visible_at = {(t, n): 0.0 for t, number in messages.items() for n in range(number)}
-        self.handles: dict[tuple[str, int], int] = {}
-        self.attempts: Counter[tuple[str, int]] = Counter()
-        self.renewals = 0
-        self.polls: Counter[str] = Counter()
-        self.polling_requests = 0
-        self.changes = []
-        self.down_until = {}
-        self.refuses_changes = 0
-        self.takes_zero_for_now = True
-        self.body, self.transit_s = b"job", 0
-        self._stamps = count(1)
-
-    def software(self, _queue):
-        return None
-
-    def is_apache(self, _queue):
-        return False
-
-    async def request_once(self, queue, pop, _timeout_s, _accepted=()):
-        await trio.sleep(LATENCY_S)
-        if isinstance(pop, PollingInfo):
-            self.polling_requests += 1
-            return SimpleNamespace(header=PollingInfoReply(polling_num=self.polls[queue.topic]))
-        self.last_pop = pop
-        self.polls[queue.topic] += 1
-        try:
-            return await self._poll(queue, pop)
-        finally:
-            self.polls[queue.topic] -= 1
-
-    async def _poll(self, queue, pop):
-        born_ms = pop.born_time or (EPOCH_MS if self.takes_zero_for_now else 0)
-        deadline = trio.current_time() + (born_ms + pop.poll_time - EPOCH_MS) / 1000
-        while trio.current_time() < deadline:
-            keys = [key for key in self.visible_at if key[0] == queue.topic]
-            visible = [key for key in keys if self.visible_at[key] <= trio.current_time()]
-            if visible and not (pop.order and visible != keys):
-                reply = self._give(visible[: pop.max_msg_nums if self.body == b"job" else 1], pop)
-                if self.transit_s:
-                    await trio.sleep(self.transit_s)
-                return reply
-            await trio.sleep(0.25)
-        return SimpleNamespace(code=210, header=PopReply())
-
-    def _give(self, keys, pop):
-        stamp = next(self._stamps)
-        for key in keys:
-            self.visible_at[key] = trio.current_time() + pop.invisible_time / 1000
-            self.handles[key] = stamp
-            self.attempts[key] += 1
-        header = PopReply(
-            pop_time=stamp,
-            rest_num=sum(at <= trio.current_time() for at in self.visible_at.values()),
-            invisible_time=pop.invisible_time,
-            start_offset_info=f"0 0 {keys[0][1]}",
-            msg_offset_info=f"0 0 {','.join(str(offset) for _topic, offset in keys)}",
-        )
-        body = b"".join(record_of(key, self.body) for key in keys)
-        return SimpleNamespace(code=0, header=header, body=body)
-
-    async def request(self, queue, request, timeout_s, body=b""):
-        if (down_s := self.down_until.get(queue.topic, 0) - trio.current_time()) > 0:
-            await trio.sleep(min(down_s, timeout_s))
-            if down_s > timeout_s:
-                raise CallTimedOut("the broker is down")
-        await trio.sleep(LATENCY_S)
-        if isinstance(request, AckMessages | ReportFailure):
-            raise ResponseError(3, "not supported")
-        key = (request.topic, request.offset)
-        is_valid = decode_handle(request.extra_info).pop_ms == self.handles[key]
-        is_valid &= trio.current_time() < self.visible_at.get(key, 0)
-        if isinstance(request, AckMessage):
-            return self.visible_at.pop(key) if is_valid else None
-        self.changes.append(request)
-        if self.refuses_changes or not is_valid:
-            raise ResponseError(self.refuses_changes or 208, "refused")
-        self.visible_at[key] = trio.current_time() + request.invisible_time / 1000
-        self.handles[key] = next(self._stamps)
-        self.attempts[key] -= request.suspend
-        self.renewals += not request.suspend
-        header = InvisibleTimeReply(
-            pop_time=self.handles[key], invisible_time=request.invisible_time, revive_qid=0
-        )
-        return SimpleNamespace(header=header)
-
-    @property
-    def invisible(self) -> list[int]:
-        return [key[1] for key, at in self.visible_at.items() if at > trio.current_time()]
-
-
-def record_of(key: tuple[str, int], body: bytes) -> bytes:
-    return encode_record(
-        topic=key[0],
-        queue_id=0,
-        queue_offset=key[1],
-        flag=0,
-        sys_flag=0,
-        born_timestamp_ms=0,
-        born_host=bytes(8),
-        store_timestamp_ms=0,
-        store_host=bytes(8),
-        body=body,
-    )
 
 
 @asynccontextmanager
 async def client(broker: Broker, *, clock_error_s: float = 0):
     """Yield a function that opens a consumer."""
 
-    async def route(topic):
-        return SimpleNamespace(addresses=(), read_queues=[Queue(topic, "broker-a", 0)])
-
-    async with open_tasks() as tasks:
-        services = SimpleNamespace(
-            requester=broker,
-            tasks=tasks,
-            pool=SimpleNamespace(environment=DEFAULT_ENVIRONMENT, watch=None),
-            routes=SimpleNamespace(get=route, get_cached=lambda topic: None),
-            membership=AsyncMock(join=Mock(), on_job_refused={}),
-            tracer=None,
-        )
-        services.group_start = partial(Services.group_start, services)
-
-        def now_s():
-            return EPOCH_MS / 1000 + clock_error_s
+    async with fake_client(broker, clock_error_s) as mq:
 
         def consumer(topics="a", ordered=False, hold_s=0, **options):
             options = {"invisible_s": INVISIBLE_S, "concurrency": 16, "ordered": ordered, **options}
             if hold_s:
-                mq = SimpleNamespace(_services=services, _now_s=now_s, _metrics=None)
                 return open_worker_consumer(
                     mq, "workers", list(topics), from_="first", hold_s=hold_s, **options
                 )
             subscriptions = parse_subscriptions(list(topics))
             return open_pop_consumer(
-                services, "workers", subscriptions, pop_options(**options), now_s=now_s
+                mq._services, "workers", subscriptions, pop_options(**options), now_s=mq._now_s
             )
 
         yield consumer
@@ -249,7 +103,7 @@ async def test_acknowledgements_wait_briefly_for_the_next_pop(autojump_clock, ma
     async with client(broker) as consumer, consumer() as messages:
         message, acknowledger = await anext(messages), messages._outcomes.acknowledger
         acknowledger.may_hold = may_hold
-        messages._pop_size = lambda _queue: 0
+        messages._pop_size = lambda *_: 0
         acknowledger.hold(True)
         message.ack()
         await trio.sleep(0.01)
@@ -277,6 +131,66 @@ async def test_large_messages_are_prefetched_up_to_the_byte_limit(autojump_clock
         await handle(messages, 20, [0])
 
     assert {} == broker.visible_at
+
+
+class CountingBroker(Broker):
+    """Records how many pops were in flight, and the sequences of those whose responses it loses."""
+
+    def __init__(self, **messages):
+        super().__init__(**messages)
+        self.body, self.transit_s = bytes(600_000), 0.01
+        self.polls_max, self.losses, self.unanswered = 0, 0, set()
+
+    async def _poll(self, queue, pop):
+        self.polls_max = max(self.polls_max, self.polls[queue.topic])
+        if pop.unanswered:
+            self.unanswered.discard(pop.sequence_id)
+        elif self.losses and self.polls[queue.topic] > 1:
+            self.losses -= 1
+            self.unanswered.add(pop.sequence_id)
+            raise CallTimedOut("the response was lost")
+        return await super()._poll(queue, pop)
+
+
+@pytest.mark.parametrize(
+    ("body_bytes", "transit_s", "options", "pops"),
+    [
+        (600_000, 0.01, {}, 8),
+        (600_000, 0.01, {"concurrency": 1}, 2),
+        (600_000, 0.01, {"prefetch_bytes_max": 3_200_000}, 3),
+        (600_000, 0.2, {}, 1),
+        (600_000, 0.01, {"ordered": True, "order_by": "message_group"}, 1),
+        (1_000, 0.01, {}, 1),
+    ],
+)
+async def test_a_backlog_of_large_messages_on_a_fast_link_has_concurrent_pops(
+    autojump_clock, body_bytes, transit_s, options, pops
+) -> None:
+    broker = CountingBroker(a=24)
+    broker.body, broker.transit_s = bytes(body_bytes), transit_s
+    async with client(broker) as consumer, consumer(**options) as messages:
+        await handle(messages, 24, [0])
+
+    assert (pops, {}, {1}) == (broker.polls_max, broker.visible_at, set(broker.attempts.values()))
+
+
+async def test_each_concurrent_pop_that_fails_is_repeated_in_its_sequence(autojump_clock) -> None:
+    broker = CountingBroker(a=24)
+    broker.losses = 3
+    async with client(broker) as consumer, consumer() as messages:
+        await handle(messages, 24, [0])
+        await trio.sleep(2)
+        assert (0, set()) == (broker.losses, broker.unanswered)
+        await trio.sleep(20)
+        assert 1 == broker.polls["a"]
+
+
+async def test_many_free_slots_are_filled_by_concurrent_pops(autojump_clock) -> None:
+    broker = CountingBroker(a=200)
+    broker.body, broker.transit_s = b"job", 0.0001
+    async with client(broker) as consumer, consumer(concurrency=100):
+        await trio.sleep(0.1)
+        assert (3, 100) == (broker.polls_max, len(broker.invisible))
 
 
 @pytest.mark.parametrize(("transit_s", "attempts"), [(3, 1), (7, 2)])
