@@ -44,6 +44,12 @@ THREAD_WAIT_S: Final = 3.0
 
 DRAIN_CHECK_INTERVAL_S: Final = 0.05
 
+REUSED_BLOCK_BYTES: Final = 4 * 1024 * 1024
+"""Once a block of this size has been freed, glibc keeps and reuses the memory of smaller ones.
+
+Otherwise, each large message costs dozens of page faults. See `M_MMAP_THRESHOLD` in mallopt(3).
+"""
+
 
 @define(eq=False)
 class Application:
@@ -90,6 +96,7 @@ class Application:
 
     def run(self, on_started: Callable[[], None] = lambda: None) -> None:
         """Run the loaded application until it has stopped. **Raises** ProgramFailed."""
+        bytes(REUSED_BLOCK_BYTES)
         try:
             anyio.run(self._run, on_started, backend=self._options.backend)
         except Exception as error:
