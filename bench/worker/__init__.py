@@ -1,1 +1,1 @@
-"""Compares what a Python team waits for with us, and with Celery and Dramatiq on Redis."""
+"""Compares what a Python team waits for with us, and with Celery and Dramatiq on other brokers."""

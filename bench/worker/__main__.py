@@ -1,198 +1,192 @@
 """Measure what an enqueue costs, how soon its job starts, and how fast a worker clears a backlog.
 
-One process enqueues empty jobs one at a time. One worker then runs them, and afterwards receives a
-job every 20 ms. Each system has new servers in each round: three brokers, or one Redis that syncs
-its append-only file every second. Everything else has its default settings, except that Celery has
-two processes and acknowledges late. Figures are medians of the rounds, and so are the ratios.
+One process enqueues jobs one at a time, and a new worker then runs them. With empty jobs, it
+afterwards receives one every 20 ms. The load `handlers` times a new worker from its command to its
+first job, with one handler and with 50 that each have a topic and a new consumer group.
+
+Our clusters have three brokers, and the secure one enforces TLS and access control. RabbitMQ has
+three nodes, quorum queues and confirms, which is the same durability. Redis is one server that
+syncs its append-only file every second, or with `appendfsync always` before each response. All
+servers run throughout, and each measurement has new queues. Everything else has its default
+settings, except that Celery has two processes, acknowledges late and does not mingle. Figures are
+medians of the rounds, and so are the ratios.
 """
 
-import json
-import os
-import signal
-import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+import argparse
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from importlib import metadata
-from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
-from attrs import frozen
+from attrs import evolve, frozen
 
-from bench.cluster import TIMEOUT_S, open_bench
 from bench.errors import PeerMissing
-from bench.peers.peer import require_tool
-from bench.report import ROOT, Report, print_progress
+from bench.report import Report, print_progress
 from bench.runner import Benchmark, Run
-from bench.worker import meter
-from dledger_py.cluster.ports import PortReservations
-from toolchain.children import open_children, run_tool, wait_until
+from bench.worker.brokers import BROKERS
+from bench.worker.systems import SYSTEMS, Application, Job, System
 
-BACKLOG_JOBS: Final = 3_000
-PACED_JOBS: Final = 100
+BACKLOG_JOBS: Final = 2_000
+PACED_JOBS: Final = 40
 PAUSE_S: Final = 0.02
 WARM_UP_SHARE: Final = 0.1
+LARGE_JOBS: Final = 400
+LARGE_BYTES: Final = 100_000
+HANDLERS: Final = 50
 
-_WORKERS: Final = {
-    "worker": "dledger_py.cli worker bench.worker.worker_app:app --log-level warning -n {address}",
-    "celery": "celery --app bench.worker.celery_app worker --concurrency 2 --loglevel error",
-    "dramatiq": "dramatiq bench.worker.dramatiq_app --processes 1",
-}
-"""The arguments of `python -m` that start each library's worker."""
+ENQUEUE: Final = "Enqueue (µs)"
+CPU: Final = "Caller's CPU time (µs)"
+START: Final = "Start after (ms)"
+BACKLOG: Final = "Backlog (jobs/s)"
+ONE_HANDLER: Final = "With 1 handler (ms)"
+MANY_HANDLERS: Final = f"With {HANDLERS} handlers (ms)"
 
-
-@frozen
-class System:
-    """A library on a broker."""
-
-    title: str
-    library: str
-    on_redis: bool = False
-    is_async: bool = False
-
-
-SYSTEMS: Final = {
-    "ours": System("Our client and worker", "worker"),
-    "ours-async": System("The same with an async handler", "worker", is_async=True),
-    "celery": System("Celery on our brokers", "celery"),
-    "celery-redis": System("Celery on Redis", "celery", on_redis=True),
-    "dramatiq": System("Dramatiq on Redis", "dramatiq", on_redis=True),
-}
-
-
-class Figures(NamedTuple):
-    """The results of one system in one round."""
-
-    enqueue_us: float
-    cpu_us: float
-    start_ms: float
-    jobs_per_s: float
+type Figures = dict[str, float]
+"""The results of one system in one round, by their headings."""
 
 
 class Goal(NamedTuple):
-    """A limit on the ratio of one figure. It is a minimum for a rate, and otherwise a maximum."""
+    """A limit on the ratio of two figures. It is a minimum for a rate, and otherwise a maximum.
+
+    It applies to *system* on the plain cluster and on the secure one.
+    """
 
     figure: str
     system: str
-    peer: str
+    peer: str | None
+    """None compares *figure* with the system's own *peer_figure*."""
     limit: float
+    peer_figure: str | None = None
 
 
-GOALS: Final = (
-    Goal("cpu_us", "ours", "dramatiq", 1),
-    Goal("enqueue_us", "ours", "celery-redis", 1),
-    Goal("start_ms", "ours", "celery-redis", 1),
-    Goal("jobs_per_s", "ours", "dramatiq", 2),
-    Goal("jobs_per_s", "ours-async", "dramatiq", 2),
-    Goal("jobs_per_s", "celery", "celery-redis", 1),
-    Goal("enqueue_us", "celery", "celery-redis", 1.5),
-    Goal("start_ms", "celery", "celery-redis", 1.5),
-)
-_HEADINGS: Final = {
-    "enqueue_us": "Enqueue (µs)",
-    "cpu_us": "Caller's CPU time (µs)",
-    "start_ms": "Start after (ms)",
-    "jobs_per_s": "Backlog (jobs/s)",
+@frozen
+class Load:
+    """A measurement, and the systems that take part in it."""
+
+    title: str
+    measure: Callable[[Run, Application], Awaitable[Figures]]
+    systems: Sequence[str]
+    goals: Sequence[Goal]
+
+
+async def _measure_empty(run: Run, application: Application) -> Figures:
+    backlog, paced = run.scaled(BACKLOG_JOBS, minimum=20), run.scaled(PACED_JOBS, minimum=15)
+    enqueue_s, cpu_s = await application.enqueue(backlog)
+    async with application.working() as wait_started:
+        rate = _rate(await wait_started(backlog))
+        await application.enqueue(paced, PAUSE_S)
+        jobs = (await wait_started(backlog + paced))[backlog:]
+    wait_s = median(job.started_at - job.enqueued_at for job in jobs)
+    return {ENQUEUE: enqueue_s * 1e6, CPU: cpu_s * 1e6, START: wait_s * 1e3, BACKLOG: rate}
+
+
+async def _measure_large(run: Run, application: Application) -> Figures:
+    application = evolve(application, padding_bytes=LARGE_BYTES)
+    enqueue_s, cpu_s = await application.enqueue(backlog := run.scaled(LARGE_JOBS, minimum=20))
+    async with application.working() as wait_started:
+        rate = _rate(await wait_started(backlog))
+    return {ENQUEUE: enqueue_s * 1e6, CPU: cpu_s * 1e6, BACKLOG: rate}
+
+
+async def _measure_handlers(run: Run, template: Application) -> Figures:
+    figures = {}
+    for heading, handlers in ((ONE_HANDLER, 1), (MANY_HANDLERS, HANDLERS)):
+        application = evolve(template, folder=run.new_directory(), handlers=handlers)
+        await application.enqueue(HANDLERS)
+        command_at = time.time()
+        async with application.working() as wait_started:
+            jobs = await wait_started(HANDLERS)
+        figures[heading] = (min(job.started_at for job in jobs) - command_at) * 1e3
+    return figures
+
+
+def _rate(jobs: Sequence[Job]) -> float:
+    starts = sorted(job.started_at for job in jobs)[int(len(jobs) * WARM_UP_SHARE) :]
+    return (len(starts) - 1) / (starts[-1] - starts[0])
+
+
+LOADS: Final = {
+    "empty": Load(
+        "Empty jobs",
+        _measure_empty,
+        systems=tuple(SYSTEMS),
+        goals=(
+            Goal(CPU, "ours", "dramatiq", 1),
+            Goal(ENQUEUE, "ours", "celery-redis", 1),
+            Goal(START, "ours", "celery-redis", 1),
+            Goal(BACKLOG, "ours", "dramatiq", 2),
+            Goal(BACKLOG, "ours-async", "dramatiq", 2),
+            Goal(BACKLOG, "celery", "celery-rabbitmq", 1),
+            Goal(START, "celery", "celery-rabbitmq", 1),
+            Goal(BACKLOG, "celery", "celery-redis", 1),
+            Goal(ENQUEUE, "celery", "celery-redis", 1.5),
+            Goal(START, "celery", "celery-redis", 1.5),
+        ),
+    ),
+    "large": Load(
+        f"Jobs of {LARGE_BYTES // 1000} kB",
+        _measure_large,
+        systems=("ours", "ours-secure", "dramatiq", "dramatiq-always"),
+        goals=(Goal(BACKLOG, "ours", "dramatiq", 1),),
+    ),
+    "handlers": Load(
+        "From a worker's command to its first job",
+        _measure_handlers,
+        systems=("ours", "ours-secure"),
+        goals=(Goal(MANY_HANDLERS, "ours", None, 1.5, peer_figure=ONE_HANDLER),),
+    ),
 }
 
 
 async def measure(run: Run) -> None:
-    for name in run.loads:
-        _check_installed(SYSTEMS[name], run.report)
-    results: dict[str, list[Figures]] = {name: [] for name in run.loads}
-    for _ in range(run.rounds):
-        for name in run.loads:
-            async with _open_broker(run, SYSTEMS[name]) as address:
-                results[name].append(await _measure_system(run, SYSTEMS[name], address))
-            print_progress(f"{name}: {', '.join(f'{value:,.1f}' for value in results[name][-1])}")
-    summarise(results, run.report)
+    chosen = run.options.systems or SYSTEMS
+    names = {load: [name for name in LOADS[load].systems if name in chosen] for load in run.loads}
+    systems = [SYSTEMS[name] for load in run.loads for name in names[load]]
+    for system in systems:
+        _check_installed(system, run.report)
+    async with AsyncExitStack() as stack:
+        brokers = {
+            broker: await stack.enter_async_context(BROKERS[broker](run))
+            for broker in dict.fromkeys(system.broker for system in systems)
+        }
+        for load in run.loads:
+            results: dict[str, list[Figures]] = {name: [] for name in names[load]}
+            for _ in range(run.rounds):
+                for name, rounds in results.items():
+                    system = SYSTEMS[name]
+                    application = Application(system, brokers[system.broker], run.new_directory())
+                    rounds.append(await LOADS[load].measure(run, application))
+                    values = ", ".join(f"{value:,.1f}" for value in rounds[-1].values())
+                    print_progress(f"{load}, {name}: {values}")
+            summarise(LOADS[load], results, run.report)
 
 
-def summarise(results: Mapping[str, Sequence[Figures]], report: Report) -> None:
+def summarise(load: Load, results: Mapping[str, Sequence[Figures]], report: Report) -> None:
     """Report each system's medians, and the goals whose systems have both run."""
-    table = report.table("Empty jobs", " | ".join(["System", *_HEADINGS.values()]))
     for name, rounds in results.items():
-        table.add(SYSTEMS[name].title, *map(median, zip(*rounds, strict=True)))
-    for figure, system, peer, limit in GOALS:
-        if system in results and peer in results:
-            pairs = zip(results[system], results[peer], strict=True)
-            ratios = [getattr(own, figure) / getattr(other, figure) for own, other in pairs]
-            ratio, is_rate = median(ratios), figure == "jobs_per_s"
+        medians = (median(figures[heading] for figures in rounds) for heading in rounds[0])
+        table = report.table(load.title, " | ".join(["System", *rounds[0]]))
+        table.add(SYSTEMS[name].title, *medians)
+    for figure, plain, peer, limit, peer_figure in load.goals:
+        for name in (plain, f"{plain}-secure"):
+            if name not in results or (peer or name) not in results:
+                continue
+            pairs = zip(results[name], results[peer or name], strict=True)
+            ratios = [own[figure] / other[peer_figure or figure] for own, other in pairs]
+            ratio, is_rate = median(ratios), figure == BACKLOG
             report.goal(
-                f"{_HEADINGS[figure]}: {system} against {peer}",
+                f"{load.title}: {figure}: {name} against {peer or peer_figure}",
                 f"{ratio:.2f} ({min(ratios):.2f}-{max(ratios):.2f})",
                 goal=f"at {'least' if is_rate else 'most'} {limit:g}",
                 is_met=ratio >= limit if is_rate else ratio <= limit,
             )
 
 
-@asynccontextmanager
-async def _open_broker(run: Run, system: System) -> AsyncIterator[str]:
-    """Yield the address of a new broker, in the form that the system's library expects."""
-    if not system.on_redis:
-        async with open_bench(run) as bench:
-            yield "dledger://" * (system.library == "celery") + bench.cluster.namesrv_address
-        return
-    with closing(PortReservations()) as ports:
-        port = ports.reserve_any()
-        async with open_children() as children:
-            command = f"redis-server --bind 127.0.0.1 --port {port} --appendonly yes"
-            children.start("redis", command.split(), folder=run.new_directory())
-
-            async def is_ready() -> bool:
-                children.check()
-                return "Ready to accept connections" in children.tail("redis")
-
-            await wait_until(is_ready, what="Redis", explain=children.tails)
-            yield f"redis://127.0.0.1:{port}"
-
-
-async def _measure_system(run: Run, system: System, address: str) -> Figures:
-    folder = run.new_directory()
-    env = {"PYTHONPATH": str(ROOT), meter.ADDRESS: address, meter.IS_ASYNC: "1" * system.is_async}
-    backlog, paced = run.scaled(BACKLOG_JOBS, minimum=20), run.scaled(PACED_JOBS, minimum=5)
-
-    async def enqueue(count: int, pause_s: float) -> list[float]:
-        command = [sys.executable, "-m", f"bench.worker.{system.library}_app"]
-        options = env | {meter.JOBS: str(count), meter.PAUSE_S: str(pause_s)}
-        costs: list[float] = json.loads(await run_tool(command, timeout_s=TIMEOUT_S, env=options))
-        return costs
-
-    enqueue_s, cpu_s = await enqueue(backlog, 0)
-    async with open_children() as children:
-
-        async def wait_started(count: int) -> None:
-            async def have_started() -> bool:
-                children.check()
-                return _read_starts(folder).count(b"\n") >= count
-
-            await wait_until(have_started, what=system.title, explain=children.tails)
-
-        arguments = _WORKERS[system.library].format(address=address).split()
-        children.start("worker", [sys.executable, "-m", *arguments], folder=folder, env=env)
-        try:
-            await wait_started(backlog)
-            await enqueue(paced, PAUSE_S)
-            await wait_started(backlog + paced)
-        finally:
-            with suppress(ProcessLookupError):  # The worker's own children are in its group.
-                os.killpg(children.pid("worker"), signal.SIGKILL)
-    jobs = [[*map(float, line.split())] for line in _read_starts(folder).splitlines()]
-    starts = sorted(started for _, started in jobs[int(backlog * WARM_UP_SHARE) : backlog])
-    wait_s = median(started - enqueued for enqueued, started in jobs[backlog:])
-    rate = (len(starts) - 1) / (starts[-1] - starts[0])
-    return Figures(enqueue_s * 1e6, cpu_s * 1e6, wait_s * 1e3, rate)
-
-
-def _read_starts(folder: Path) -> bytes:
-    file = folder / meter.STARTS_FILE
-    return file.read_bytes() if file.exists() else b""
-
-
 def _check_installed(system: System, report: Report) -> None:
     packages = [system.library] if system.library != "worker" else []
-    if system.on_redis:
-        require_tool("redis-server", install="apt-get install redis-server")
+    if system.broker.startswith("redis"):
         packages.append("redis")
     for name in packages:
         try:
@@ -201,7 +195,20 @@ def _check_installed(system: System, report: Report) -> None:
             raise PeerMissing(f"{name} is not installed: pip install '.[bench-worker]'") from None
 
 
-BENCHMARK = Benchmark("worker", __doc__, measure, flush="sync", rounds=5, loads=SYSTEMS)
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--system",
+        dest="systems",
+        action="append",
+        choices=SYSTEMS,
+        metavar="NAME",
+        help=f"measure only this system; repeatable (any of {', '.join(SYSTEMS)})",
+    )
+
+
+BENCHMARK = Benchmark(
+    "worker", __doc__, measure, flush="sync", rounds=5, loads=LOADS, options=_add_options
+)
 
 if __name__ == "__main__":
     BENCHMARK.main()

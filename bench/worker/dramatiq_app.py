@@ -8,7 +8,7 @@ from dramatiq.brokers.redis import RedisBroker
 from bench.worker import meter
 
 dramatiq.set_broker(RedisBroker(url=os.environ[meter.ADDRESS]))
-job = dramatiq.actor(meter.record_start)
+job = dramatiq.actor(meter.run_job, queue_name=os.environ[meter.QUEUE])
 
 if __name__ == "__main__":
-    meter.enqueue_jobs(job.send)
+    meter.enqueue_jobs(lambda now: job.send(meter.new_job(now)))

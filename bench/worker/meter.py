@@ -5,16 +5,33 @@ import os
 import time
 from collections.abc import Callable
 from functools import cache
-from typing import Final
+from typing import Any, Final
 
 # The benchmark passes a run's parameters to its programs in these environment variables.
 ADDRESS: Final = "BENCH_ADDRESS"
 IS_ASYNC: Final = "BENCH_IS_ASYNC"
 JOBS: Final = "BENCH_JOBS"
 PAUSE_S: Final = "BENCH_PAUSE_S"
+QUEUE: Final = "BENCH_QUEUE"
+HANDLERS: Final = "BENCH_HANDLERS"
+PADDING_BYTES: Final = "BENCH_PADDING_BYTES"
 
 STARTS_FILE: Final = "starts"
 """It has a line for each job, with the times at which it was enqueued and started."""
+
+
+def new_job(enqueued_at: float) -> list[Any]:
+    """Return the argument of a job."""
+    return [enqueued_at, _padding()]
+
+
+@cache
+def _padding() -> str:
+    return os.urandom(int(os.environ[PADDING_BYTES]) // 2).hex()
+
+
+def run_job(job: list[Any]) -> None:
+    record_start(job[0])
 
 
 def record_start(enqueued_at: float) -> None:
