@@ -12,7 +12,7 @@ from bench.runner import NOT_RUN, Benchmark
 NAMES: Final = (
     "throughput", "calls", "cpu", "versus", "peers", "scale", "pop-modes", "archive", "worker",
     "quotas", "bad-jobs", "timers", "forwarding", "client", "migration", "dev", "console", "grpc",
-    "standby", "groups", "tls", "scrape", "ledger-path", "fixtures",
+    "standby", "groups", "tls", "scrape", "ledger-path", "fixtures", "tasks", "callers", "commands",
 )  # fmt: skip
 ALIASES: Final = {"work-queues": "pop-modes"}
 

@@ -27,9 +27,9 @@ from attrs import frozen
 from bench.checkouts import alternate, median_ratio
 from bench.cluster import open_bench
 from bench.errors import PeerMissing
-from bench.forwarding import _secure_settings
 from bench.measure import medians
 from bench.runner import Benchmark, Run
+from bench.security import secure_settings
 from bench.signing import add_publisher
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.client.sync import Client, connect
@@ -118,7 +118,7 @@ async def _measure_sends(run: Run) -> None:
     keys = ClusterKeys.create(run.scratch / "cluster.key")
     async with (
         open_bench(run) as plain,
-        open_bench(run, settings=_secure_settings(run.scratch)) as secure,
+        open_bench(run, settings=secure_settings(run.scratch)) as secure,
     ):
         await plain.create_topic(TOPIC, queues=4)
         context = ssl.create_default_context(cafile=run.scratch / "ca")

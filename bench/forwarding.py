@@ -13,17 +13,16 @@ The generator signs its requests in advance, but encrypts them during the measur
 import ssl
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import trio
-import trustme
 from attrs import frozen
 
 from bench.checkouts import alternate, median_ratio
 from bench.cluster import Bench, generate, open_bench
 from bench.measure import cpu_seconds, medians
 from bench.runner import Benchmark, Run
+from bench.security import secure_settings
 from bench.signing import add_publisher
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.client.credentials import Credentials
@@ -53,7 +52,7 @@ async def measure(run: Run) -> None:
     keys = ClusterKeys.create(run.scratch / "cluster.key")
     async with (
         open_bench(run) as plain,
-        open_bench(run, settings=_secure_settings(run.scratch), stable_address=True) as secure,
+        open_bench(run, settings=secure_settings(run.scratch), stable_address=True) as secure,
     ):
         await plain.create_topic(TOPIC, queues=4)
         context = ssl.create_default_context(cafile=run.scratch / "ca")
@@ -96,24 +95,6 @@ async def _targets(bench: Bench, kind: str, credentials: Credentials | None) -> 
         Target(f"{kind} {role}", member.address, pids, credentials)
         for role, member in zip(("leader", "follower"), members, strict=False)
     ]
-
-
-def _secure_settings(folder: Path) -> dict[str, str]:
-    """Write a certificate for all members, and return the settings of the secure cluster."""
-    ca = trustme.CA()
-    certificate = ca.issue_cert("127.0.0.1", "n0", "n1", "n2")
-    files = {
-        "ca": ca.cert_pem,
-        "certificate": certificate.cert_chain_pems[0],
-        "key": certificate.private_key_pem,
-    }
-    settings = {"access.mode": "enforcing", "access.key_file": str(folder / "cluster.key")}
-    settings |= {"tls.mode": "enforcing", "tls.connect": "true"}
-    for name, content in files.items():
-        (folder / name).touch(0o600)
-        content.write_to_path(folder / name)
-        settings[f"tls.{name}"] = settings[f"ledger.tls_{name}"] = str(folder / name)
-    return settings
 
 
 BENCHMARK = Benchmark("forwarding", __doc__, measure, flush="sync", rounds=7, loads=tuple(LOADS))

@@ -25,8 +25,8 @@ from attrs import define, field
 
 from bench.cluster import TIMEOUT_S, TOPICS_PER_REQUEST, Bench, open_bench, wait_feature_level
 from bench.errors import LoadFailed
-from bench.forwarding import _secure_settings
 from bench.runner import Run
+from bench.security import secure_settings
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin
 from dledger_py.admin.requests.requester import map_concurrently, open_client, tell_masters
@@ -48,7 +48,7 @@ TASKS: Final = ("shop.charge", "shop.ship")
 async def open_scene(run: Run, *, is_secure: bool) -> AsyncIterator[Scene]:
     """Run a cluster. A secure one enforces TLS and access control, and has a Super user."""
     folder, secret = run.new_directory(), secrets.token_urlsafe()
-    settings = _secure_settings(folder) if is_secure else {}
+    settings = secure_settings(folder) if is_secure else {}
     ClusterKeys.create(folder / "cluster.key")
     async with open_bench(run, settings=settings) as bench, AsyncExitStack() as resources:
         admin, address = bench.cluster.admin(), bench.cluster.namesrv_address

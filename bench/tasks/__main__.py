@@ -22,9 +22,9 @@ from attrs import frozen
 
 from bench.cluster import TIMEOUT_S, open_bench, wait_feature_level
 from bench.errors import PeerMissing
-from bench.forwarding import _secure_settings
 from bench.report import ROOT, Report, print_progress
 from bench.runner import Benchmark, Run
+from bench.security import secure_settings
 from bench.tasks import programs
 from bench.worker import meter
 from dledger_py.access.cluster_keys import ClusterKeys
@@ -167,7 +167,7 @@ async def _open_clusters(run: Run) -> AsyncIterator[dict[str, Environment]]:
     ClusterKeys.create(folder / "cluster.key")
     async with (
         open_bench(run) as plain,
-        open_bench(run, settings=_secure_settings(folder)) as secure,
+        open_bench(run, settings=secure_settings(folder)) as secure,
     ):
         for bench in (plain, secure):
             await wait_feature_level(bench.cluster.admin(), await bench.leader())
