@@ -18,8 +18,8 @@ from dledger_py.admin import Admin
 from dledger_py.admin.requests.requester import ask, tell_masters
 from dledger_py.client.credentials import Credentials
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.topics import CreateTopic, CreateTopics, TopicConfig, TopicConfigs
 from toolchain.children import wait_until
 

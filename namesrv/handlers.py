@@ -21,6 +21,7 @@ from dledger_py.namesrv.views import in_zone, with_listed_queues
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.queue_lists import format_queue_list, listed_hosts, queue_counts
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import (
     BrokerData,
     BrokerMemberGroup,
@@ -33,9 +34,7 @@ from dledger_py.remoting.commands.routing import (
     DeleteSetting,
     GetAllTopicNames,
     GetBrokerMembers,
-    GetClusterInfo,
     GetForeignUnitSubscribedTopics,
-    GetRoute,
     GetSetting,
     GetSettings,
     GetSystemTopicNames,

@@ -19,7 +19,7 @@ from dledger_py.remoting.commands.queue_lists import format_queue_list, is_order
 from dledger_py.remoting.commands.registrations import KnownGroup, TopicPlacement
 from dledger_py.remoting.commands.retention_rules import COMPACTION
 from dledger_py.remoting.commands.routes import COMPACTED, FIFO, PRIORITIES, QueueData, TopicRoute
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 
 _TRAITS = {
     (MESSAGE_TYPE, "PRIORITY"): PRIORITIES,

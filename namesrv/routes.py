@@ -53,7 +53,8 @@ from dledger_py.namesrv.sites import SiteTable
 from dledger_py.namesrv.views import with_acting_master
 from dledger_py.namesrv.write_only_names import SUFFIX
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topics import DataVersion, TopicConfig
 from dledger_py.terms import epoch_of
 
 DEFAULT_EXPIRY_MS = 120_000

@@ -8,7 +8,7 @@ from attrs import evolve
 from dledger_py.namesrv.records import MASTER_ID
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 
 NO_ADDRESS: Final = "absent-broker-group"
 """A placeholder's address. It has no port, so Go fails immediately without using the network.

@@ -23,7 +23,7 @@ from attrs import evolve
 
 from dledger_py.namesrv.records import MASTER_ID
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
-from dledger_py.remoting.commands.topics import PERM_INHERIT, PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_INHERIT, PERM_WRITE
 
 SUFFIX: Final = "~write-only"
 """The suffix of the alias. Clients split names on `@`, `:`, `;` and spaces, but not on a tilde."""

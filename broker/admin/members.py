@@ -10,11 +10,10 @@ from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.waiting.discarding import discard
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
+from dledger_py.remoting.commands.capabilities import FeatureLevelReply, GetFeatureLevel
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     DiscardMember,
-    FeatureLevelReply,
-    GetFeatureLevel,
     PrepareToLead,
     TransferLeadership,
 )

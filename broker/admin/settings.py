@@ -24,11 +24,10 @@ from dledger_py.broker.sites.peers import connect_to_member
 from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import ChangeSettings
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig, GetBrokerConfigReply
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
     ChangeGroupSettings,
-    GetBrokerConfig,
-    GetBrokerConfigReply,
     GetMemberFiles,
     GetMemberFilesReply,
     UpdateBrokerConfig,

@@ -31,8 +31,8 @@ from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import QueryTopicGroups
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.statistics import GroupList
 
 log = structlog.get_logger()

@@ -16,8 +16,8 @@ from dledger_py.broker.state.topics import PERM_READ
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.routes import TopicRoute
-from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ROUTE_CACHE_TTL_MS: Final = 5_000

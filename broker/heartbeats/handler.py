@@ -54,14 +54,14 @@ from dledger_py.remoting.commands.clients import (
     CheckClientRequestBody,
     ConsumerIds,
     GetConsumerIds,
-    Heartbeat,
-    HeartbeatReply,
-    UnregisterClient,
 )
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
+    HeartbeatReply,
     SubscriptionData,
+    UnregisterClient,
     decode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body

@@ -24,7 +24,7 @@ from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST,
 from dledger_py.broker.state.retention_rules import without_ignored_rules
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.wire.codes import ResponseCode
 
 log = structlog.get_logger()

@@ -16,8 +16,8 @@ from dledger_py.remoting.commands.definitions import (
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.definition_tables import Table, read_table
 
 TIMEOUT_S: Final = 5.0  # A page can have several megabytes.

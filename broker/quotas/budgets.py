@@ -17,7 +17,7 @@ from attrs import define, field
 from dledger_py.broker.state.quotas import Quota, quota_in
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.statistics.totals import Totals
-from dledger_py.remoting.commands.quotas import THROTTLED_REMARK
+from dledger_py.remoting.commands.remarks import THROTTLED_REMARK
 
 RECENT_MS: Final = 10_000
 """How long a quota is reported as throttling. This covers the console's refresh interval."""

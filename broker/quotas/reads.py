@@ -17,7 +17,7 @@ from attrs import define, field
 
 from dledger_py.broker.quotas.budgets import Budget, Budgets
 from dledger_py.broker.quotas.returns import Returns
-from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
+from dledger_py.remoting.commands.remarks import QUOTA_WAIT_MS
 from dledger_py.remoting.router import DeferredResponse, Refused
 from dledger_py.remoting.wire.codes import ResponseCode
 

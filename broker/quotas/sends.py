@@ -24,7 +24,7 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.quotas.budgets import Budget, Budgets, longest_wait
 from dledger_py.broker.quotas.returns import Returns
 from dledger_py.broker.state import names
-from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
+from dledger_py.remoting.commands.remarks import QUOTA_WAIT_MS
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.router import (
     Connection,

@@ -13,7 +13,7 @@ from dledger_py.broker.quotas.sends import REJECTION_DELAY_MS, SendThrottle
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.statistics.totals import Totals
 from dledger_py.broker.store.consume_queues import ConsumeQueues
-from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
+from dledger_py.remoting.commands.remarks import QUOTA_WAIT_MS
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.signatures import ACCESS_KEY

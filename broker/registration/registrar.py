@@ -55,9 +55,9 @@ from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import (
-    GetClusterInfo,
     RegisterBroker,
     RegisterReply,
     ReserveName,

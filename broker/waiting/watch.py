@@ -30,8 +30,8 @@ from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.access import GetUserTable
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.terms import epoch_of

@@ -13,8 +13,8 @@ from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.state.feature_level import GAPS
 from dledger_py.client import connect
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 PROBABILITY: Final = 0.5
 PROBE_TOPIC: Final = "ChaosGap"

@@ -15,7 +15,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.ledger.peers.peer_frames import Hello, encode_array, encode_hello
 from dledger_py.proxy.proto import definition_pb2, service_pb2
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
-from dledger_py.remoting.commands.routing import GetClusterInfo
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 
 ATTEMPT_TIMEOUT_S: Final = 2.0
 ROUND_PAUSE_S: Final = 0.5

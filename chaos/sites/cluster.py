@@ -15,8 +15,8 @@ from chaos.sites.network import MAIN, OPERATOR, SITES, WEST, Network
 from dledger_py.admin import Admin, GroupSites
 from dledger_py.admin.requests.requester import ask
 from dledger_py.client import ClientError
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus
 from dledger_py.runtime.inherited_listeners import LISTENER_FDS
 from toolchain.children import READY_TIMEOUT_S, ChildFailed, open_children, run_tool, wait_until

@@ -25,8 +25,7 @@ from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.client.transport.tls import find_context
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import Heartbeat, HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode

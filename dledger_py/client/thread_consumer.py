@@ -26,13 +26,13 @@ import anyio
 from attrs import asdict
 
 from dledger_py.client import sync
-from dledger_py.client.arguments import checked_integer
+from dledger_py.client.arguments import checked_group, checked_integer
 from dledger_py.client.messages import Message
 from dledger_py.client.pop.consumer import PopConsumer
 from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.pop.options import PopOptions, pop_options
 from dledger_py.client.pop.splits import POP_BATCH_SIZE
-from dledger_py.client.subscriptions import checked_group, parse_subscriptions
+from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
 
 COLLECT_S_MAX: Final = 0.02

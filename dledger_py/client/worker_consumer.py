@@ -9,6 +9,7 @@ from typing import Final, Literal
 import anyio
 from attrs import asdict, evolve
 
+from dledger_py.client.arguments import checked_group
 from dledger_py.client.client import Client
 from dledger_py.client.consume.queue_reader import find_offset
 from dledger_py.client.errors import ClientError

@@ -18,7 +18,7 @@ from dledger_py.admin.records import StableAddressState
 from dledger_py.client.errors import CallTimedOut, ClientError, Unreachable
 from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, Reply
 from dledger_py.client.transport.pool import Pool
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Header, Request

@@ -30,7 +30,7 @@ from dledger_py.console.cluster_status import ClusterStatus
 from dledger_py.console.connections import ConsoleConnections, Reader
 from dledger_py.console.history import RETENTION_S, SAMPLE_INTERVAL_S, History
 from dledger_py.console.summaries import group_summary
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 
 STATUS_TIMEOUT_S: Final = 1.0  # After this timeout, a server is marked as unresponsive.
 STATUS_CACHE_S: Final = 1.0

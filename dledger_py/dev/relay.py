@@ -17,14 +17,17 @@ from dledger_py.dev.mapped_addresses import MappedAddresses
 from dledger_py.embedded import Cluster
 from dledger_py.remoting.commands import routing
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.wire.frame import RESPONSE, Frame, FrameError, Framer, encode_frame
 from dledger_py.remoting.wire.schema import request_variants
 
 NAME_SERVER_CODES: Final = frozenset(
-    variant.code for variant in request_variants() if variant.request.__module__ == routing.__name__
+    variant.code
+    for variant in request_variants()
+    if variant.request.__module__ in (routing.__name__, GetRoute.__module__)
 )
-ROUTE_CODES: Final = (routing.GetRoute.code, routing.GetClusterInfo.code)
+ROUTE_CODES: Final = (GetRoute.code, GetClusterInfo.code)
 
 
 @define(eq=False)
@@ -118,7 +121,7 @@ def _rewrite(code: int, body: bytes, address: str) -> bytes:
             evolve(group, broker_addrs={0: address}, member_addrs=None) for group in groups
         )
 
-    if code == routing.GetRoute.code:
+    if code == GetRoute.code:
         route = decode_body(TopicRoute, body)
         return encode_body(evolve(route, broker_datas=relayed(route.broker_datas)))
     info = decode_body(ClusterInfo, body)

@@ -33,7 +33,7 @@ from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient, to_proxy_error
-from dledger_py.remoting.commands.operations import GetBrokerConfig
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import (
     OUTCOME_UNKNOWN,

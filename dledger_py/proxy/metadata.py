@@ -21,13 +21,14 @@ from dledger_py.proxy.cache import Cache
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
 from dledger_py.remoting.commands.groups import CreateGroup, GetGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.operations import GetBrokerConfig
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import QueueData, TopicRoute
 from dledger_py.remoting.commands.settings_text import decode_settings
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic, TopicConfig
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
 from dledger_py.remoting.commands.versions import NO_BASE
 from dledger_py.remoting.wire.codes import ResponseCode
 

@@ -14,8 +14,8 @@ from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.statuses import Transient
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 

@@ -21,7 +21,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.pop import ANY_QUEUE
 from dledger_py.remoting.commands.routes import QueueData
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 
 REPEATED_FIELDS_BYTES_MAX: Final = 4096
 """The size limit for the topic and endpoints, which the response repeats for each queue."""

@@ -20,8 +20,12 @@ from dledger_py.proxy import app
 from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    Heartbeat,
+    HeartbeatData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.operations import GetConsumerConnections
 from dledger_py.remoting.commands.statistics import ConsumerConnections

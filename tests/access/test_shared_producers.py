@@ -7,8 +7,12 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UserInfo
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    Heartbeat,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.shared_clients import GetSharedClients
 from tests.access.acls import acl

@@ -11,6 +11,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig, GetBrokerConfigReply
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     DeleteGroup,
@@ -24,8 +25,6 @@ from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     GetAllProducers,
-    GetBrokerConfig,
-    GetBrokerConfigReply,
     GetBrokerRuntime,
     GetConsumerConnections,
     GetConsumeStats,

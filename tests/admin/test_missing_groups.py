@@ -8,7 +8,7 @@ from dledger_py.admin.broker_groups import settings
 from dledger_py.admin.health.health import evaluate_health
 from dledger_py.admin.requests.all_groups import GroupEndpoint
 from dledger_py.client.errors import NoRoute
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData
 from tests.admin.fake_cluster import fake_cluster
 from tests.admin.two_groups import open_two_groups

@@ -6,8 +6,6 @@ import trio
 from dledger_py.admin.messages.parallel_sends import IN_FLIGHT_MAX, ParallelSends
 from dledger_py.client.errors import QuotaExceeded, SendRefused, SendUncertain
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 class Broker:
     """Stores messages such as "a1", whose key is the letter. "-" stands for no key."""
@@ -32,7 +30,7 @@ class Broker:
         await self.sends.send_all(text.split(), self.send)
 
 
-async def test_only_the_messages_of_one_key_wait_for_each_other():
+async def test_only_the_messages_of_one_key_wait_for_each_other(autojump_clock):
     await (broker := Broker()).send_all("a1 b1 a2 -1 -2 a3 b2")
 
     assert 4 == broker.peak
@@ -40,14 +38,14 @@ async def test_only_the_messages_of_one_key_wait_for_each_other():
     assert 7 == len(broker.stored)
 
 
-async def test_the_sends_in_flight_are_limited():
+async def test_the_sends_in_flight_are_limited(autojump_clock):
     await (broker := Broker()).send_all("-1 " * 2 * IN_FLIGHT_MAX)
 
     assert IN_FLIGHT_MAX == broker.peak
 
 
 @pytest.mark.parametrize("error", [SendRefused("T", "1", "bad", retryable=False), ValueError()])
-async def test_a_bad_message_holds_back_only_the_later_ones_of_its_key(error):
+async def test_a_bad_message_holds_back_only_the_later_ones_of_its_key(error, autojump_clock):
     broker = Broker(a2=error)
 
     await broker.send_all("a1 a2 a3 b1 b2 b3")
@@ -57,7 +55,7 @@ async def test_a_bad_message_holds_back_only_the_later_ones_of_its_key(error):
     assert (error, 3) == (broker.sends.refusal, broker.sends.left_out)
 
 
-async def test_an_outage_awaits_the_sends_in_flight_and_reports_an_unknown_outcome():
+async def test_an_outage_awaits_the_sends_in_flight_and_reports_an_unknown_outcome(autojump_clock):
     refusal, unknown = SendRefused("T", "1", "down", retryable=True), SendUncertain("T", "2", "x")
     broker = Broker(a1=refusal, b1=unknown)
 
@@ -67,7 +65,7 @@ async def test_an_outage_awaits_the_sends_in_flight_and_reports_an_unknown_outco
     assert ["c1"] == broker.stored
 
 
-async def test_sends_that_exceed_a_quota_together_continue_in_turn():
+async def test_sends_that_exceed_a_quota_together_continue_in_turn(autojump_clock):
     broker = Broker(a1=QuotaExceeded("T", "1", "slow down"))
 
     await broker.send_all("a1 a2 b1 b2")

@@ -36,9 +36,9 @@ from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.machine import Applied, RoleView
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     MessageModel,
     ProducerData,

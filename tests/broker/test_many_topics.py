@@ -19,9 +19,13 @@ from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.ledger.persistence import snapshotter
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup
-from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    Heartbeat,
+    HeartbeatData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from tests.broker.line_counts import counted_lines

@@ -14,11 +14,14 @@ from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.errors import ConnectionLost, ResponseError
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.ledger.errors import Indefinite
-from dledger_py.remoting.commands.clients import GetConsumerIds, Heartbeat, UnregisterClient
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
+from dledger_py.remoting.commands.clients import GetConsumerIds
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     SubscriptionData,
+    UnregisterClient,
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import parse
@@ -31,7 +34,6 @@ from dledger_py.remoting.commands.offsets import (
     UpdateConsumerOffset,
 )
 from dledger_py.remoting.commands.operations import (
-    GetBrokerConfig,
     GetBrokerRuntime,
     GetConsumerConnections,
     GetConsumeStats,

@@ -22,7 +22,7 @@ from dledger_py.dev.app import serve
 from dledger_py.dev.control_port import ControlPort
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.embedded.reset import reset
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from dledger_py.runtime.settings import SettingsError
 from tests.dev.forwarder import forwarded

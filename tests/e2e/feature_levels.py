@@ -1,7 +1,7 @@
 """Reads the feature levels of a cluster's members."""
 
 from dledger_py.admin.requests.requester import ask
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from tests.polling import wait_next_poll
 
 

@@ -12,7 +12,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.state import known_stable_ports
 from dledger_py.ledger.config import split_address
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from tests.broker.running_brokers import pull, send

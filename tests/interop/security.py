@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.access import (
     UserInfo,
 )
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.secret_files import create_secret_file
 from dledger_py.remoting.wire.schema import Request
 

@@ -10,8 +10,8 @@ from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.migration.live.cluster_view import ClusterView, Migration, UserOptions
 from dledger_py.migration.live.users import PROXY_GROUP
 from dledger_py.remoting.commands import access
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.operations import GetBrokerConfig
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.remoting.wire.codes import ResponseCode

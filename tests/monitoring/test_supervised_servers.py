@@ -23,8 +23,8 @@ from dledger_py.namesrv import app as namesrv
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy import app as proxy
 from dledger_py.proxy.config import GrpcSettings, ProxyConfig
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.json_bodies import decode_body
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.tasks import GetTaskTree, TaskList
 from dledger_py.remoting.server import Server
 from dledger_py.runtime import process

@@ -13,8 +13,9 @@ from dledger_py.namesrv.routes import LEADERLESS_SCANS
 from dledger_py.namesrv.sites import Standby
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.registrations import encode_registration
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute, RegisterBroker
+from dledger_py.remoting.commands.routing import RegisterBroker
 from dledger_py.remoting.wire.frame import Frame
 from tests.namesrv.registrations import N0, N1, N2, registration
 

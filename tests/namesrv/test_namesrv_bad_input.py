@@ -10,7 +10,7 @@ import trio
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
-from dledger_py.remoting.commands.routing import GetClusterInfo
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from tests.remoting.random_requests import EXCEPTION, random_body, random_fields, response_to
 
 CODES = (

@@ -22,6 +22,7 @@ from dledger_py.namesrv.registrations import RegistrationHandler
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.write_permissions import WritePermissionHandler
 from dledger_py.remoting.commands import routing
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.router import respond, routes
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
@@ -255,7 +256,7 @@ def test_a_fenced_registration_gets_a_response_without_fields(server: NameServer
     answer = server.register("10.0.0.2:10911", 0)
 
     assert (answer.code, answer.fields) == (0, {})
-    assert b"10.0.0.2" not in server.ask(routing.GetClusterInfo()).body
+    assert b"10.0.0.2" not in server.ask(GetClusterInfo()).body
 
 
 def test_a_registration_response_includes_the_order_topic_config(server: NameServer) -> None:
@@ -351,7 +352,7 @@ def test_every_client_can_read_the_route(server: NameServer) -> None:
     server.register()
     server.register("10.0.0.2:10911", 1)
 
-    answer = server.ask(routing.GetRoute(topic="TopicTest"))
+    answer = server.ask(GetRoute(topic="TopicTest"))
 
     assert (answer.code, answer.body) == (0, ROUTE)
 
@@ -362,13 +363,13 @@ def test_a_group_without_leader_is_still_in_the_route(server: NameServer) -> Non
     server.register("10.0.0.2:10911", 1)
     leader.close()
 
-    answer = server.ask(routing.GetRoute(topic="TopicTest"))
+    answer = server.ask(GetRoute(topic="TopicTest"))
 
     assert b'"brokerAddrs":{"1":"10.0.0.2:10911"}' in answer.body
 
 
 def test_an_unknown_topic_is_rejected_with_its_name(server: NameServer) -> None:
-    answer = server.ask(routing.GetRoute(topic="Nobody"))
+    answer = server.ask(GetRoute(topic="Nobody"))
 
     assert answer.code == 17
     assert answer.remark == "No topic route info in name server for the topic: Nobody"
@@ -379,11 +380,11 @@ def test_routes_wait_for_brokers_if_the_policy_is_enabled(server: NameServer) ->
     server.register()
     server.ask(routing.UpdateNamesrvConfig(), b"needWaitForService=true\n")
 
-    early = server.ask(routing.GetRoute(topic="TopicTest"))
+    early = server.ask(GetRoute(topic="TopicTest"))
     server.now_ms += SERVICE_WAIT_MS
 
     assert (early.code, early.remark) == (1, "name server not ready")
-    assert server.ask(routing.GetRoute(topic="TopicTest")).code == 0
+    assert server.ask(GetRoute(topic="TopicTest")).code == 0
 
 
 def test_a_route_includes_the_order_config_if_the_policy_is_enabled(server: NameServer) -> None:
@@ -392,20 +393,20 @@ def test_a_route_includes_the_order_config_if_the_policy_is_enabled(server: Name
         routing.PutSetting(namespace="ORDER_TOPIC_CONFIG", key="TopicTest", value="broker-a:4")
     )
 
-    without = server.ask(routing.GetRoute(topic="TopicTest"))
+    without = server.ask(GetRoute(topic="TopicTest"))
     server.ask(routing.UpdateNamesrvConfig(), b"orderMessageEnable=true")
-    with_order = server.ask(routing.GetRoute(topic="TopicTest"))
+    with_order = server.ask(GetRoute(topic="TopicTest"))
 
     assert b"orderTopicConf" not in without.body
     assert b'"orderTopicConf":"broker-a:4"' in with_order.body
-    assert b"orderTopicConf" not in server.ask(routing.GetRoute(topic="TBW102")).body
+    assert b"orderTopicConf" not in server.ask(GetRoute(topic="TBW102")).body
 
 
 def test_a_client_does_not_see_brokers_in_another_zone(server: NameServer) -> None:
     server.register(zone_name="z1")
 
-    near = server.ask(routing.GetRoute(topic="TopicTest"), __ZONE_MODE="true", __ZONE_NAME="Z1")
-    far = server.ask(routing.GetRoute(topic="TopicTest"), __ZONE_MODE="true", __ZONE_NAME="z2")
+    near = server.ask(GetRoute(topic="TopicTest"), __ZONE_MODE="true", __ZONE_NAME="Z1")
+    far = server.ask(GetRoute(topic="TopicTest"), __ZONE_MODE="true", __ZONE_NAME="z2")
 
     assert b'"zoneName":"z1"' in near.body
     assert far.body == b'{"brokerDatas":[],"filterServerTable":{},"queueDatas":[]}'
@@ -414,7 +415,7 @@ def test_a_client_does_not_see_brokers_in_another_zone(server: NameServer) -> No
 def test_cluster_info_lists_the_registered_brokers(server: NameServer) -> None:
     server.register()
 
-    assert server.ask(routing.GetClusterInfo()).body == (
+    assert server.ask(GetClusterInfo()).body == (
         b'{"brokerAddrTable":{"broker-a":{"brokerAddrs":{"0":"10.0.0.1:10911"},'
         b'"brokerName":"broker-a","cluster":"DefaultCluster","enableActingMaster":false}},'
         b'"clusterAddrTable":{"DefaultCluster":["broker-a"]}}'
@@ -499,7 +500,7 @@ def test_write_permission_can_be_wiped_and_restored(server: NameServer) -> None:
     server.register()
 
     wiped = server.ask(routing.WipeWritePerm(broker_name="broker-a"))
-    route = server.ask(routing.GetRoute(topic="TopicTest")).body
+    route = server.ask(GetRoute(topic="TopicTest")).body
     added = server.ask(routing.AddWritePerm(broker_name="broker-a"))
 
     assert wiped.fields == {"wipeTopicCount": "2"}

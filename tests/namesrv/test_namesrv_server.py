@@ -23,6 +23,7 @@ from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.records import RoutePolicy
 from dledger_py.remoting.commands import routing
 from dledger_py.remoting.commands.registrations import RegisterBody, encode_registration
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.topics import TopicConfig, TopicTable
 
 TOPICS = encode_registration(
@@ -59,9 +60,9 @@ async def test_a_broker_is_in_the_route_until_its_connection_closes(tmp_path: Pa
         async with running(tmp_path) as (_, port), open_connection("127.0.0.1", port) as client:
             async with open_connection("127.0.0.1", port) as broker:
                 await register(broker)
-                known = await client.call(routing.GetRoute(topic="A"))
+                known = await client.call(GetRoute(topic="A"))
             while 17 not in codes:  # The server notices a closed connection one iteration later.
-                answer = await client.call(routing.GetRoute(topic="A"), accept=(0, 17))
+                answer = await client.call(GetRoute(topic="A"), accept=(0, 17))
                 codes.append(answer.code)
 
     assert b'"brokerAddrs":{"0":"10.0.0.1:1"}' in known.body

@@ -11,8 +11,8 @@ from dledger_py.namesrv.routes import RouteTable
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.registrations import KnownGroup, RegisterBody, TopicPlacement
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
-from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.commands.topics import TopicConfig, TopicTable
 
 

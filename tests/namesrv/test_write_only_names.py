@@ -11,7 +11,8 @@ from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, KvTable
 from dledger_py.namesrv.records import Registration, RegistrationOrigin
 from dledger_py.namesrv.routes import LEADERLESS_SCANS, RouteTable
 from dledger_py.remoting.commands.registrations import RegisterBody
-from dledger_py.remoting.commands.routing import GetAllTopicNames, GetClusterInfo, GetRoute
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
+from dledger_py.remoting.commands.routing import GetAllTopicNames
 from dledger_py.remoting.commands.topics import TopicConfig
 
 OWN, SECOND = "broker-a", "broker-a~write-only"

@@ -25,7 +25,7 @@ from dledger_py.admin.groups import update as update_group
 from dledger_py.admin.requests.requester import ask
 from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from tests.released import level_4, level_6, level_7, level_8
 from tests.released.ordered_pops import pop_one, send_ordered

@@ -12,7 +12,7 @@ from dledger_py.admin.requests.requester import ask
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, connect
 from dledger_py.cluster.local import LocalCluster
-from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from tests.polling import PATIENCE_S, wait_next_poll, wait_until
 from tests.released.release_notes import PREVIOUS
 from tests.released.sources import extract_previous_release

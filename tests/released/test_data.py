@@ -18,8 +18,8 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.snapshot import restore_snapshot
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES
 from tests.e2e.commands import dledger
 from tests.e2e.feature_levels import wait_level

@@ -8,7 +8,7 @@ from attrs import frozen
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.remoting.commands.clients import UnregisterClient
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from dledger_py.remoting.commands.offsets import GetMaxOffset, OffsetReply
 from dledger_py.remoting.commands.pull import PullMessage, PullReply
 from dledger_py.remoting.commands.routing import RegisterBroker

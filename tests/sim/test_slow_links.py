@@ -7,8 +7,13 @@ import trio
 
 from dledger_py.archive.chunk_format import UNIT, ChunkBuilder, Run
 from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S
-from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds, Heartbeat
-from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    Heartbeat,
+    HeartbeatData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.inbound import PEER_TIMEOUT_S

@@ -11,7 +11,7 @@ from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.name_servers import NameServers
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from tests.addresses import name_server_address
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites

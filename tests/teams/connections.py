@@ -13,8 +13,12 @@ from dledger_py.grpc.calls import GrpcStatus
 from dledger_py.proxy.methods import PATH
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    Heartbeat,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Handle, Origin
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.send import SendMessage

@@ -38,9 +38,9 @@ from dledger_py.client import (
 )
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.transport.connection import Connection, open_connection
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
-    GetFeatureLevel,
     TransferLeadership,
     UpdateBrokerConfig,
 )

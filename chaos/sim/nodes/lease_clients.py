@@ -20,10 +20,10 @@ from chaos.sim.nodes.pop_clients import ACCEPTED_CODES, Delivery, deliveries_of
 from chaos.sim.nodes.steadiness import INTERVAL_S, Steadiness
 from dledger_py.client import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     ConsumeType,
+    Heartbeat,
     HeartbeatData,
     encode_heartbeat,
 )

@@ -30,6 +30,7 @@ from chaos.workloads.sequences import LITE_GROUPS
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection, Reply
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite import (
@@ -39,7 +40,6 @@ from dledger_py.remoting.commands.lite import (
     SubscriptionChange,
     SubscriptionChanges,
 )
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     IN_ORDER,

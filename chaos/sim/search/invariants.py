@@ -14,7 +14,7 @@ from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.remoting.commands.peers import Stage
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 
 REGISTRATION_S = 1.0
 """The time in which a closure reaches the routes."""

@@ -8,8 +8,8 @@ from dledger_py.admin.requests.missing_groups import unrouted_groups
 from dledger_py.admin.requests.requester import Requester, ask_for, try_concurrently
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused, ResponseError, TlsFailed
 from dledger_py.remoting.commands.key_files import GetKeyStatus, KeyStatus
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 
 

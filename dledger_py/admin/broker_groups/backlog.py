@@ -22,8 +22,8 @@ from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
 from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.statistics import ConsumeStats, QueueOffsets
+from dledger_py.remoting.commands.topic_permissions import PERM_READ
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger_py.remoting.commands.topics import PERM_READ
 from dledger_py.remoting.wire.codes import ResponseCode
 
 SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"

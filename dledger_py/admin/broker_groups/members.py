@@ -70,11 +70,9 @@ from dledger_py.remoting.commands.operations import (
     GetBrokerRuntime,
     TransferLeadership,
 )
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
-from dledger_py.remoting.commands.routing import (
-    GetClusterInfo,
-    GetNamesrvConfig,
-)
+from dledger_py.remoting.commands.routing import GetNamesrvConfig
 from dledger_py.remoting.commands.settings_text import decode_settings
 from dledger_py.remoting.commands.statistics import (
     KeyValueTable,

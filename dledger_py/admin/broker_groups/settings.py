@@ -20,7 +20,8 @@ from dledger_py.admin.requests.requester import (
     writable,
 )
 from dledger_py.client.errors import AccessDenied
-from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
+from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.transactions import ResumeCheck
 

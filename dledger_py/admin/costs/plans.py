@@ -14,7 +14,8 @@ from dledger_py.admin.queues import resizing
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import plain
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topics import TopicConfig
 
 Changes = Mapping[str, Change]
 """The changes to one topic or consumer group, by the address of the broker."""

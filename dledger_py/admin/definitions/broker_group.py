@@ -31,7 +31,8 @@ from dledger_py.remoting.commands.statistics import (
     QueueOffsets,
     TopicStats,
 )
-from dledger_py.remoting.commands.topics import PERM_WRITE, GetAllTopics, TopicConfig, TopicTable
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
+from dledger_py.remoting.commands.topics import GetAllTopics, TopicConfig, TopicTable
 from dledger_py.remoting.wire.schema import Request
 
 SYSTEM_GROUP_PREFIX: Final = "CID_RMQ_SYS_"

@@ -44,8 +44,8 @@ from dledger_py.remoting.commands.queue_lists import (
 )
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
 from dledger_py.remoting.commands.resizes import GetResize, Phase, Resize, ResizeStatus, StepResize
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, TopicRoute
-from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.commands.statistics import ConsumerConnections, TopicStats
 from dledger_py.remoting.wire.codes import ResponseCode
 

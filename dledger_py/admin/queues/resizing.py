@@ -39,7 +39,7 @@ from dledger_py.remoting.commands.statistics import (
     QueueOffsets,
     TopicStats,
 )
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 from dledger_py.remoting.wire.properties import IDEMPOTENCY_KEY
 
 SAMPLED_QUEUES: Final = 4

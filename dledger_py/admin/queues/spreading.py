@@ -42,8 +42,8 @@ from dledger_py.remoting.commands.json_bodies import encode_body, plain
 from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetTopicStats
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.statistics import KeyValueTable, TopicStats
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX
-from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.definition_tables import Tables, decide, differences, missed_deletions
 
 NOTICE_S: Final = 60.0

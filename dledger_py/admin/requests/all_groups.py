@@ -37,8 +37,8 @@ from dledger_py.admin.requests.requester import (
 )
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
 from dledger_py.client.transport.retry import LONGEST_PAUSE_S
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries

@@ -58,11 +58,11 @@ from dledger_py.client.transport.connection import Connection, Reply, open_conne
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.versions import UNKNOWN_VERSION, is_overtaken, reported_version
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import MalformedRecord

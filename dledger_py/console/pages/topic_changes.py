@@ -28,8 +28,9 @@ from dledger_py.console.settings import (
 )
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import plain
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
+from dledger_py.remoting.commands.topics import TopicConfig
 
 ROUTE_TIMEOUT_S: Final = 3.0  # Brokers report a new topic to the name servers immediately.
 

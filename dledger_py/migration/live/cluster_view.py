@@ -23,10 +23,11 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.remoting.commands.access import GetUserTable
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute, GetSettings
+from dledger_py.remoting.commands.routing import GetSettings
 from dledger_py.remoting.commands.statistics import KeyValueTable
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 from dledger_py.remoting.wire.codes import ResponseCode
 
 ORDER_NAMESPACE: Final = "ORDER_TOPIC_CONFIG"

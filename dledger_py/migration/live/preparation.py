@@ -31,8 +31,9 @@ from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.retention_rules import parse_rule
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
+from dledger_py.remoting.commands.topics import TopicConfig
 
 Report = Callable[[str], None]
 """Shows one sentence to the operator."""

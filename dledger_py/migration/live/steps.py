@@ -35,7 +35,8 @@ from dledger_py.migration.live.preparation import Report, copy_definitions
 from dledger_py.migration.live.users import check_grpc_clients, check_users
 from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routing import PutSetting
-from dledger_py.remoting.commands.topics import PERM_WRITE, TopicConfig
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
+from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.values.durations import format_duration
 
 REGISTRATION_TIMEOUT_S: Final = 35.0

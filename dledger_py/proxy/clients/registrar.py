@@ -32,11 +32,11 @@ from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
-from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     HeartbeatData,
     ProducerData,
+    UnregisterClient,
     encode_heartbeat,
 )
 from dledger_py.remoting.wire.codes import OUR_VERSION, LanguageCode, RequestCode

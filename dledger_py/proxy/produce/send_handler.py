@@ -34,7 +34,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, to_proxy_error
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_WRITE
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode

@@ -2,10 +2,9 @@
 
 from attrs import frozen
 
-from dledger_py.remoting.commands.heartbeats import Heartbeat as Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatReply as HeartbeatReply
-from dledger_py.remoting.commands.heartbeats import SubscriptionData
-from dledger_py.remoting.commands.heartbeats import UnregisterClient as UnregisterClient
+from dledger_py.remoting.commands.heartbeats import (
+    SubscriptionData,
+)
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
 

@@ -2,10 +2,6 @@
 
 from attrs import frozen
 
-from dledger_py.remoting.commands.capabilities import FeatureLevelReply as FeatureLevelReply
-from dledger_py.remoting.commands.capabilities import GetBrokerConfig as GetBrokerConfig
-from dledger_py.remoting.commands.capabilities import GetBrokerConfigReply as GetBrokerConfigReply
-from dledger_py.remoting.commands.capabilities import GetFeatureLevel as GetFeatureLevel
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Reply, Request
 

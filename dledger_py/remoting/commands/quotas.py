@@ -7,9 +7,6 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.remoting.commands.remarks import QUOTA_WAIT_MS as QUOTA_WAIT_MS
-from dledger_py.remoting.commands.remarks import THROTTLED_REMARK as THROTTLED_REMARK
-from dledger_py.remoting.commands.remarks import is_throttled as is_throttled
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
 

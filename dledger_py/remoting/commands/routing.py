@@ -2,8 +2,6 @@
 
 from attrs import frozen
 
-from dledger_py.remoting.commands.route_requests import GetClusterInfo as GetClusterInfo
-from dledger_py.remoting.commands.route_requests import GetRoute as GetRoute
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request, wire
 

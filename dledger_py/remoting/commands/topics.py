@@ -4,9 +4,7 @@ from collections.abc import Mapping
 
 from attrs import Factory, frozen
 
-from dledger_py.remoting.commands.topic_permissions import PERM_INHERIT as PERM_INHERIT
-from dledger_py.remoting.commands.topic_permissions import PERM_READ as PERM_READ
-from dledger_py.remoting.commands.topic_permissions import PERM_WRITE as PERM_WRITE
+from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request
 

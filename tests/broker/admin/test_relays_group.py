@@ -4,7 +4,7 @@ import pytest
 
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import Heartbeat
 from dledger_py.remoting.commands.operations import TransferLeadership
 from dledger_py.remoting.commands.relays import ConsumeDirectly
 from dledger_py.remoting.wire.frame import Frame

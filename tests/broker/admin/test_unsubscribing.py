@@ -17,10 +17,10 @@ from dledger_py.broker.state.readers import readers_of, topics_read_by
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client import ResponseError
 from dledger_py.ledger.machine import RoleView
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig, UnsubscribeGroup
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     SubscriptionData,
     encode_heartbeat,

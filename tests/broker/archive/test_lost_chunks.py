@@ -16,7 +16,6 @@ from attrs import define, evolve
 from chaos.doubles.memory_store import Fault, MemoryStore
 from dledger_py.admin import Admin
 from dledger_py.admin.messages import queue_browser
-from dledger_py.admin.requests.requester import Requester
 from dledger_py.archive.chunk_format import BLOCK_BYTES
 from dledger_py.broker.archive import archive, bucket, copying, membership, repair
 from dledger_py.broker.archive.bucket import object_name
@@ -126,7 +125,7 @@ class Session:
         address = "{}:{}".format(*self.leader.address)
         group = BrokerData(cluster="c", broker_name="broker-a", broker_addrs={0: address})
         routes = ClusterInfo(broker_addr_table={"broker-a": group})
-        monkeypatch.setattr(Requester, "cluster_routes", AsyncMock(return_value=routes))
+        monkeypatch.setattr(Admin, "cluster_routes", AsyncMock(return_value=routes))
 
     def losses(self):
         events = self.leader.broker.monitor.events.all()

@@ -11,20 +11,17 @@ from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS
 from dledger_py.broker.clients.subscriptions import normalise_expression
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data
 from dledger_py.ledger.errors import NotLeader
-from dledger_py.remoting.commands.clients import (
-    CheckClientConfig,
-    GetConsumerIds,
-    Heartbeat,
-    UnregisterClient,
-)
+from dledger_py.remoting.commands.clients import CheckClientConfig, GetConsumerIds
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     ConsumeType,
+    Heartbeat,
     HeartbeatData,
     MessageModel,
     ProducerData,
     SubscriptionData,
+    UnregisterClient,
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import encode_body, parse

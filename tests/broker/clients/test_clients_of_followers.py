@@ -6,9 +6,9 @@ import trio
 from dledger_py.broker.clients import sharing
 from dledger_py.broker.consume import offsets
 from dledger_py.broker.produce import replies
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     SubscriptionData,
     encode_heartbeat,

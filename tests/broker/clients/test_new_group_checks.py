@@ -14,8 +14,8 @@ from dledger_py.client.errors import Unreachable
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.pop import FROM_LAST
+from dledger_py.remoting.commands.route_requests import GetClusterInfo
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, QueueData, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.archive.archive_harness import ArchiveHarness

@@ -12,9 +12,9 @@ from dledger_py.broker.state.readers import readers_of
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, DeleteAcl, UserInfo
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     SubscriptionData,
     encode_heartbeat,

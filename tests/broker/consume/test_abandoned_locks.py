@@ -7,7 +7,8 @@ import trio
 import trio.testing
 
 from dledger_py.broker.consume.abandoned_locks import GRACE_S
-from dledger_py.remoting.commands.clients import NotifyConsumersChanged, UnregisterClient
+from dledger_py.remoting.commands.clients import NotifyConsumersChanged
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame
 from tests.broker.consume.lock_requests import lock

@@ -9,12 +9,12 @@ from dledger_py.broker.state.commands.offsets import CommitOffsets, ResetOffsets
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.needs import consumed_offset
 from dledger_py.ledger.machine import LOSS_COMMAND
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
     ConsumerData,
     ConsumeType,
+    Heartbeat,
     HeartbeatData,
     MessageModel,
     SubscriptionData,

@@ -8,15 +8,11 @@ from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
 from dledger_py.broker.consume.reserved_messages import RESERVED_RECHECK_MS
 from dledger_py.broker.consume.waiting_reasons import waiting_reasons
 from dledger_py.broker.state.feature_level import FILTERS_IN_FORCE
-from dledger_py.remoting.commands.clients import (
-    POPS_ARE_ACTIVE_ID,
-    ConsumerIds,
-    GetConsumerIds,
-    Heartbeat,
-)
+from dledger_py.remoting.commands.clients import POPS_ARE_ACTIVE_ID, ConsumerIds, GetConsumerIds
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     ConsumeType,
+    Heartbeat,
     HeartbeatData,
     MessageModel,
     SubscriptionData,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import Heartbeat
 from dledger_py.remoting.commands.pull import PullMessage
 from tests.broker.harness import BrokerHarness
 

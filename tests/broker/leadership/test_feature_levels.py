@@ -16,7 +16,7 @@ from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, LOWEST_SERVED, FeatureLevel
 from dledger_py.broker.state.timer_wheel import COMMON_LANE
 from dledger_py.client.errors import ResponseError
-from dledger_py.remoting.commands.operations import FeatureLevelReply, GetFeatureLevel
+from dledger_py.remoting.commands.capabilities import FeatureLevelReply, GetFeatureLevel
 from dledger_py.remoting.router import Refused, Response, handles, routes
 from dledger_py.remoting.server import Server
 from tests.broker.old_data import level_held, write_old_data

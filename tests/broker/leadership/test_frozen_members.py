@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from dledger_py.client.errors import ResponseError
-from dledger_py.remoting.commands.clients import UnregisterClient
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.quotas import SetQuota
 from dledger_py.remoting.commands.send import SendMessage

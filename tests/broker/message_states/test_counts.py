@@ -10,8 +10,7 @@ from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.settings.config import BrokerMetricsSettings
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup
-from dledger_py.remoting.commands.clients import UnregisterClient
-from dledger_py.remoting.commands.heartbeats import MessageModel
+from dledger_py.remoting.commands.heartbeats import MessageModel, UnregisterClient
 from dledger_py.remoting.commands.message_states import (
     GetMessageCounts,
     MessageState,

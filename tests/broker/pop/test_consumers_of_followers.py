@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
+from dledger_py.remoting.commands.heartbeats import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PollingInfo
 from tests.broker.clients.consumer_requests import BEAT
 from tests.broker.pop.pop_requests import LONG_MS, acknowledge, popped, populate

@@ -10,9 +10,9 @@ from dledger_py.broker.state import group_tags, pops
 from dledger_py.broker.state.ordered_pops import OrderedState
 from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     MessageModel,
     encode_heartbeat,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage

@@ -4,7 +4,7 @@ import pytest
 
 from dledger_py.broker.pop import owners as pop_owners
 from dledger_py.broker.pop.owners import RECONNECT_GRACE_MS
-from dledger_py.remoting.commands.clients import UnregisterClient
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from tests.broker.pop.pop_harness import GROUP, PopHarness, pop
 
 

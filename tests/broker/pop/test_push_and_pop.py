@@ -5,10 +5,11 @@ import pytest
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.client.sync import connect
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
-from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds, Heartbeat
+from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     ConsumeType,
+    Heartbeat,
     HeartbeatData,
     encode_heartbeat,
     tag_subscription,

@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     encode_heartbeat,
     tag_subscription,

@@ -12,7 +12,7 @@ from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.broker.clients import client_calls
 from dledger_py.broker.clients.client_calls import CLIENT_TIMEOUT_S
 from dledger_py.broker.errors import CLIENT_UNKNOWN
-from dledger_py.remoting.commands.clients import UnregisterClient
+from dledger_py.remoting.commands.heartbeats import UnregisterClient
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.router import Refused, Response

@@ -11,9 +11,9 @@ from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.queries import ViewMessage
-from dledger_py.remoting.commands.quotas import is_throttled
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.relays import SendReplyMessage
+from dledger_py.remoting.commands.remarks import is_throttled
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.transactions import ResumeCheck

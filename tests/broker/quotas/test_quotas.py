@@ -10,7 +10,7 @@ from dledger_py.broker.state.snapshot import encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import AppliedPoint
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import DeleteUser
-from dledger_py.remoting.commands.quotas import is_throttled
+from dledger_py.remoting.commands.remarks import is_throttled
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.codes import ResponseCode as Code
 from dledger_py.remoting.wire.frame import Framer, encode_frame

@@ -1,8 +1,8 @@
 """The requests that create a topic as a side effect."""
 
-from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     SubscriptionData,
     encode_heartbeat,

@@ -22,7 +22,8 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.offsets import GetMinOffset
-from dledger_py.remoting.commands.routing import GetRoute, GetSetting, RegisterBroker, ReserveName
+from dledger_py.remoting.commands.route_requests import GetRoute
+from dledger_py.remoting.commands.routing import GetSetting, RegisterBroker, ReserveName
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame, encode_frame, encode_response

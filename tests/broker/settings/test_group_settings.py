@@ -15,11 +15,11 @@ from dledger_py.broker.retention import retention
 from dledger_py.broker.state.feature_level import SETTINGS
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.monitoring.health import Severity
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.operations import (
     ChangeGroupSettings,
     ChangeMembers,
-    GetBrokerConfig,
     GetBrokerRuntime,
     UpdateBrokerConfig,
 )

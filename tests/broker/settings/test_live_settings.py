@@ -7,7 +7,8 @@ import pytest
 
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
+from dledger_py.remoting.commands.capabilities import GetBrokerConfig
+from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
 from dledger_py.remoting.commands.topics import CreateTopic

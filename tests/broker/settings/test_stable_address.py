@@ -17,16 +17,13 @@ from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.monitoring.endpoint import Endpoint
-from dledger_py.remoting.commands.clients import (
-    ConsumerIds,
-    GetConsumerIds,
-    Heartbeat,
-    UnregisterClient,
-)
+from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
+    Heartbeat,
     HeartbeatData,
     ProducerData,
+    UnregisterClient,
     encode_heartbeat,
     tag_subscription,
 )

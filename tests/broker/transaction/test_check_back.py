@@ -14,8 +14,12 @@ from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.transaction import check_back
 from dledger_py.ledger.errors import NotLeader
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    Heartbeat,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, CheckTransactionState
 from dledger_py.remoting.wire.message import decode_record

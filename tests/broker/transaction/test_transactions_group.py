@@ -8,8 +8,12 @@ import trio
 from dledger_py.broker.transaction import check_back
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    Heartbeat,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+)
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
     ROLLBACK,

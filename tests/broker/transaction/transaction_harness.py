@@ -8,8 +8,12 @@ from attrs import define, field
 
 from dledger_py.broker.transaction.check_back import CheckBack, CheckTimes
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.clients import Heartbeat
-from dledger_py.remoting.commands.heartbeats import HeartbeatData, ProducerData, encode_heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    Heartbeat,
+    HeartbeatData,
+    ProducerData,
+    encode_heartbeat,
+)
 from tests.broker.harness import BrokerHarness, Connection
 from tests.broker.transaction.transaction_requests import GROUP
 

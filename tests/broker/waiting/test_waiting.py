@@ -17,8 +17,9 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import CreateUser, DeleteUser, UserInfo
+from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.operations import DiscardMember, GetFeatureLevel
+from dledger_py.remoting.commands.operations import DiscardMember
 from tests.broker.running_brokers import bodies, pull, send
 from tests.broker.waiting.processes import impatient, open_processes
 from tests.polling import wait_until

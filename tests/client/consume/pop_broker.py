@@ -9,10 +9,10 @@ from unittest.mock import AsyncMock, Mock
 
 import trio
 
-from dledger_py.client.consume.assignment import Services
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.queues import Queue
+from dledger_py.client.services import Services
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.commands.pop import (
     AckMessage,

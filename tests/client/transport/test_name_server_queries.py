@@ -13,8 +13,8 @@ from dledger_py.client.transport.name_server_queries import (
     NameServerQueries,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.route_requests import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, QueueData, TopicRoute
-from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.terms import first_term_of
 
 NO_ROUTE = ResponseError(17, "no route")

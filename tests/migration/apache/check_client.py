@@ -40,7 +40,7 @@ from dledger_py.client.transport.route_tables import parse_route
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.remoting.commands.topics import CreateTopic

@@ -27,7 +27,7 @@ from dledger_py.remoting.commands.access import (
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetTopicStats
-from dledger_py.remoting.commands.routing import GetRoute
+from dledger_py.remoting.commands.route_requests import GetRoute
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.statistics import TopicStats
 from dledger_py.remoting.commands.topics import CreateTopic
