@@ -172,8 +172,8 @@ def _report_failure(error: ClientError) -> None:
 def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None:
     """Print messages, and return once the operating system has all of their output."""
     if as_json:
-        documents = (json.dumps(message_as_json(each), ensure_ascii=False) for each in messages)
-        print("\n".join(documents), flush=True)
+        documents = map(message_as_json, messages)
+        print("\n".join(map(partial(json.dumps, ensure_ascii=False), documents)), flush=True)
         return
     bodies = [body_bytes(message).removesuffix(b"\n") for message in messages]
     if sys.stdout.isatty():  # Other programs receive the bytes unchanged.

@@ -132,8 +132,8 @@ def send(
 
         async def send_batch(bodies: Sequence[bytes]) -> object:
             batch = [
-                Outgoing(body=each, tag=tag, keys=keys, properties=property_values)
-                for each in bodies
+                Outgoing(body=line, tag=tag, keys=keys, properties=property_values)
+                for line in bodies
             ]
             return await client.send_batch(topic, batch, group=group)
 

@@ -62,7 +62,7 @@ def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
 
 def cached_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
     """Like `Client.queues`, but without waiting for the event loop if the route is known."""
-    route = client._client._services.routes.get_cached(topic)
+    route = client._client._routes.get_cached(topic)
     return client.queues(topic) if route is None or route.inherited else route.read_queues
 
 

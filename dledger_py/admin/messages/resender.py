@@ -143,11 +143,11 @@ class Resender:
     async def resend(self, letters: Iterable[Message]) -> None:
         """Resend these dead letters, which are in the order of their offsets in each queue."""
 
-        async def each() -> AsyncGenerator[Message]:
+        async def selected() -> AsyncGenerator[Message]:
             for letter in letters:
                 yield letter
 
-        async with aclosing(each()) as stream:
+        async with aclosing(selected()) as stream:
             await self.resend_each(stream)
 
     async def resend_each(self, letters: AsyncIterable[Message]) -> None:
@@ -180,7 +180,7 @@ class Resender:
     ) -> None:
         """Resend the dead letters of each queue, except for these ranges."""
 
-        async def each() -> AsyncGenerator[Message]:
+        async def selected() -> AsyncGenerator[Message]:
             for stored, ranges in excluded:
                 wanted = outside(ranges, stored.offsets)
                 async with aclosing(read_ranges(self.client, stored.queue, wanted)) as letters:
@@ -192,7 +192,7 @@ class Resender:
 
         total = sum(stored.count_without(ranges) for stored, ranges in excluded)
         self.progress.begin("sending", total, "messages")
-        async with aclosing(each()) as stream:
+        async with aclosing(selected()) as stream:
             await self.resend_each(stream)
 
     def _add(self, *, sent: int = 0, resent_before: int = 0) -> None:
