@@ -203,7 +203,7 @@ class SendBackHandler:
                 broker.rates.sent_back_by_group.of((original_topic, group.name)).total += 1
                 if names.is_dead_letter_topic(topic.name):
                     broker.rates.dead_letters_by_group.of((original_topic, group.name)).total += 1
-                finish()
+                broker.registrar.when_registered(finish)  # The copy may have created its topic.
 
         def on_failed(error: Exception) -> None:
             is_deposed = isinstance(error, NoLeader | OutcomeUnknown)

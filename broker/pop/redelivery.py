@@ -342,7 +342,8 @@ class Redelivery(Scheduler[GroupQueue]):
             def complete(reply: object) -> None:
                 if not isinstance(reply, Declined):
                     count(copies, len(messages))
-                    on_replaced()
+                    # The copy may have created its topic, which the consumer may read next.
+                    broker.registrar.when_registered(on_replaced)
                 else:
                     on_error(
                         outdated if reply.reason is Reason.NOT_PENDING else Refused(reply.detail)

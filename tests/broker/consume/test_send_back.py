@@ -2,6 +2,7 @@
 
 import pytest
 
+from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
@@ -163,6 +164,19 @@ def test_a_negative_retry_count_waits_like_the_first_retry(harness, times) -> No
     answer = send_back(harness, consumed(harness, times=times))
 
     assert (0, 10_000) == (answer.code, waits_ms(harness))
+
+
+def test_the_first_dead_letter_is_confirmed_only_when_its_topic_has_a_route(harness, monkeypatch):
+    record, registered = consumed(harness), []
+    monkeypatch.setattr(Registrar, "when_registered", lambda _self, call: registered.append(call))
+
+    assert (
+        harness.ask(SendBack(group="shop", offset=record.physical_offset, delay_level=-1)) is None
+    )
+    (respond,) = registered
+    respond()
+
+    assert 0 == harness.client.answers[-1].code
 
 
 def test_a_lower_retry_limit_produces_dead_letters_sooner(harness) -> None:

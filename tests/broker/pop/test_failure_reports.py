@@ -3,6 +3,7 @@
 import pytest
 from attrs import evolve
 
+from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import ReportFailure
@@ -40,6 +41,17 @@ def fail(harness, *arguments, **fields):
     response = harness.ask(failure(*arguments, **fields))
     harness.advance(1)
     return response
+
+
+def test_the_first_dead_letter_is_confirmed_only_when_its_topic_has_a_route(harness, monkeypatch):
+    (handle,), registered = harness.pop().handles, []
+    monkeypatch.setattr(Registrar, "when_registered", lambda _self, call: registered.append(call))
+
+    assert fail(harness, handle, 1, 1) is None
+    for callback in registered:
+        callback()
+
+    assert "true" == harness.client.answers[-1].fields["isDeadLetter"]
 
 
 def test_dead_letters_share_a_replication_round(harness) -> None:
