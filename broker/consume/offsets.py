@@ -17,7 +17,7 @@ from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.own_subscriptions import is_behind_another_service
 from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
+from dledger_py.broker.errors import GroupNotFound, IllegalOperation, NoLeader, OffsetNotFound
 from dledger_py.broker.request_checks import (
     check_has_queue_offsets,
     check_not_unsubscribed,
@@ -74,7 +74,10 @@ class OffsetHandler:
         if not by_consumer:
             check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, request.commit_offset, by_consumer=by_consumer):
-            return Response()
+            raise IllegalOperation(
+                f"offset {request.commit_offset} was not committed: writes to this queue may have "
+                "been lost, so the consumer is first moved back to its group's offset"
+            )
         if by_consumer and is_behind_another_service(broker, key, request.commit_offset):
             return Response()
         if is_new_group:

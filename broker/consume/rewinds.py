@@ -80,7 +80,7 @@ def must_forward_pull(
 ) -> bool:
     """Check whether a follower must let the leader see this pull.
 
-    The leader must always see the pull of a consumer that has moved back, because it ignores the
+    The leader must always see the pull of a consumer that has moved back, because it refuses the
     consumer's commits until then.
     """
     if position_before_gap(broker.state, *key) is None or not _sends_back(broker, context, key):
@@ -101,7 +101,7 @@ def is_outdated_commit(
     *,
     by_consumer: bool,
 ) -> bool:
-    """Check whether the leader must ignore a commit, because its sender has yet to resume.
+    """Check whether the leader must refuse a commit, because its sender has yet to resume.
 
     `by_consumer` decides if no consumer of the group has sent a heartbeat yet.
     """

@@ -377,8 +377,10 @@ def offset_after_commit(scene, sender, offset: int, topic: str = TOPIC, **fields
     request = UpdateConsumerOffset(
         consumer_group=GROUP, topic=topic, queue_id=0, commit_offset=offset, **fields
     )
-    assert 0 == scene.answer(request, by=sender).code
-    return scene.machine.offsets.get(GROUP, topic, 0)
+    response = scene.answer(request, by=sender)
+    stored = scene.machine.offsets.get(GROUP, topic, 0)
+    assert (stored == offset) == (response.code == 0), "only a stored offset is confirmed"
+    return stored
 
 
 @pytest.mark.parametrize("topic", [TOPIC, f"%RETRY%{GROUP}"])
@@ -521,7 +523,7 @@ def test_a_follower_forwards_a_pull_per_second_while_messages_remain_before_a_ga
 
 
 def test_a_follower_forwards_the_pull_with_which_a_consumer_resumes_before_a_gap(scene):
-    """The leader ignores the consumer's commits until it has seen that pull."""
+    """The leader refuses the consumer's commits until it has seen that pull."""
     scene.join()
     lose_writes(scene)
     scene.leadership.leads = False

@@ -253,28 +253,11 @@ def _lost_its_writes(case: Case, loss: Fault) -> bool:
 def _lost_the_progress(case: Case, loss: Fault) -> bool:
     """Check whether a loss may have undone the delivery of a confirmed run, or its confirmation."""
     run, consumer = case.runs[0], case.runs[0].consumer
-    if consumer.kind.pulls and _may_have_reconnected_before_the_gap(case, loss):
-        return True
     if run.confirmed_s < loss.loses_since_s - 1 or case.message.began_s > loss.ended_s:
         return False
     # A consumer that has kept running can still have messages from before the loss.
     return consumer.began_s < loss.ended_s and (
         consumer.kind.pulls or run.began_s < loss.ended_s + consumer.lease_s
-    )
-
-
-def _may_have_reconnected_before_the_gap(case: Case, loss: Fault) -> bool:
-    """Check whether the broker may have ignored a commit, which it confirms nevertheless.
-
-    It has then moved the consumer back to a message from before the loss.
-    """
-    run, messages = case.runs[0], case.history.messages
-    faults = case.faults(max(loss.ended_s, run.consumer.began_s))
-    later_runs = (other for other in case.history.runs if other.began_s > run.confirmed_s)
-    return any(loss.began_s < fault.began_s < run.confirmed_s for fault in faults) and any(
-        other.consumer is run.consumer and messages[other.message].began_s <= loss.ended_s
-        for other in later_runs
-        if other.message in messages
     )
 
 
