@@ -21,9 +21,9 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
-from dledger_py.broker.pop.search import BYTES_MAX
 from dledger_py.broker.pop.selected import InFlightLimitReached, SelectedMessages
 from dledger_py.remoting.commands.pop import (
+    RESPONSE_BYTES_MAX,
     Notification,
     NotificationReply,
     PeekMessage,
@@ -136,7 +136,7 @@ class PeekHandler:
         self, request: PeekMessage, failures: list[ArchiveUnavailable]
     ) -> tuple[list[SelectedMessages], int]:
         """Return the messages that a pop would lease, and the number that would remain."""
-        messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
+        messages_left, bytes_left = max(1, request.max_msg_nums), RESPONSE_BYTES_MAX
         parts: list[SelectedMessages] = []
         remaining_count = 0
         for query in islice(self.pop_queues.queries(request, None), COUNTED_QUEUES_MAX):

@@ -25,15 +25,9 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.pop.setting_aside import pass_leading, set_aside, was_tried
 from dledger_py.broker.store.message_reader import FetchedRecords
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_count
+from dledger_py.remoting.commands.pop import RESPONSE_BYTES_MAX, SUSPECT_DEATHS, Origin, parse_count
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
-
-BYTES_MAX: Final = 1024 * 1024
-"""The size of the records at which a pop's response is complete.
-
-This is more than a pull returns, because each response also costs a replication round.
-"""
 
 LEASE_REQUESTS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.
@@ -168,13 +162,13 @@ class Search:
             or part.is_suspect
             or (self.one_queue and self._messages > 0)
             or self._messages >= self.messages_max
-            or self._bytes >= BYTES_MAX
+            or self._bytes >= RESPONSE_BYTES_MAX
             or len(self.parts) >= LEASE_REQUESTS_MAX
         )
 
     def _select(self, query: QueueQuery, limit: int) -> SelectedMessages | QueueBlocked | None:
         """Select messages. With order per queue, stop at a key that another queue is running."""
-        part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
+        part = self.selection.select(query, limit, RESPONSE_BYTES_MAX - self._bytes)
         if isinstance(part, QueueBlocked):
             return self._handover(query) or part
         if (
@@ -191,7 +185,7 @@ class Search:
             if offsets := [r.queue_offset for r in records if query.reserved.includes_record(r)]:
                 return self._leave_reserved(query, part, offsets, limit)
         elif query.other_tags and not query.ordered and part and part.count and not part.keys:
-            return set_aside(self.selection, query, part, limit, BYTES_MAX - self._bytes)
+            return set_aside(self.selection, query, part, limit, RESPONSE_BYTES_MAX - self._bytes)
         if not (query.ordered and part and part.count) or part.keys:
             return part
         if (running := self.selection.running_keys(query)) is None:

@@ -13,12 +13,10 @@ from attrs import frozen
 
 from dledger_py.client.pop.prefetch import HORIZON_S
 from dledger_py.client.pop.sequence import PendingPop
+from dledger_py.remoting.commands.pop import RESPONSE_BYTES_MAX
 
 POP_BATCH_SIZE: Final = 32
 """The maximum number of messages that brokers return for one pop."""
-
-RESPONSE_BYTES: Final = 1024 * 1024
-"""The size to which this project's brokers fill a response. A larger message is sent alone."""
 
 POPS_MAX: Final = 8
 """The limit for one topic and broker group. Other responses wait behind those of these pops."""
@@ -40,10 +38,10 @@ def split_after(
     The pops ask for at most *messages_max* and *bytes_max* together. At the rate of that response,
     all their messages arrive within `HORIZON_S`.
     """
-    per_pop = max(1, min(POP_BATCH_SIZE, RESPONSE_BYTES * messages // size_bytes))
+    per_pop = max(1, min(POP_BATCH_SIZE, RESPONSE_BYTES_MAX * messages // size_bytes))
     if waited_s > 0:
         messages_max = min(messages_max, int(messages * HORIZON_S / waited_s))
-    pops = min(POPS_MAX, messages_max // per_pop, bytes_max // max(RESPONSE_BYTES, size_bytes))
+    pops = min(POPS_MAX, messages_max // per_pop, bytes_max // max(RESPONSE_BYTES_MAX, size_bytes))
     return Split(pops=pops, messages_max=per_pop) if pops > 1 else None
 
 

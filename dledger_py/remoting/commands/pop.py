@@ -74,6 +74,12 @@ NUMBER_MAX: Final = 2**63 - 1
 handles and acknowledgements.
 """
 
+RESPONSE_BYTES_MAX: Final = 1024 * 1024
+"""The size of the records at which our brokers complete a response. A larger message is sent alone.
+
+This is more than a pull returns, because each response also costs a replication round.
+"""
+
 BATCH_BYTES_MAX: Final = 1024
 """The size limit for the bitmap of one `BatchAck`. It is enough for 8192 offsets, although a pop
 returns at most 32 messages.
