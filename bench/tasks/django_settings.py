@@ -3,6 +3,7 @@
 import os
 
 from bench.tasks import programs
+from bench.worker import meter
 
 SECRET_KEY = "none"
 DATABASES = {
@@ -14,7 +15,7 @@ if os.environ[programs.LIBRARY] == programs.TABLE:
     TASKS = {
         "default": {
             "BACKEND": "dledger_py.integrations.django.table.backend.TableBackend",
-            "OPTIONS": {"TOPIC_PREFIX": f"{os.environ[programs.NAME]}-"},
+            "OPTIONS": {"TOPIC_PREFIX": f"{os.environ[meter.QUEUE]}-"},
         }
     }
 else:

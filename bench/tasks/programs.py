@@ -7,9 +7,7 @@ from typing import Any, Final
 
 from bench.worker import meter
 
-# The benchmark passes these parameters to its programs, besides those of `meter`.
-NAME: Final = "BENCH_NAME"
-"""Gives each measurement topics of its own."""
+# The benchmark passes this parameter to its programs, besides those of `meter`.
 LIBRARY: Final = "BENCH_LIBRARY"
 """One of the next three values."""
 TABLE: Final = "table"
@@ -19,17 +17,17 @@ PROCRASTINATE: Final = "procrastinate"
 DATABASE_URL: Final = "postgresql+psycopg://"
 """The variables of libpq, such as `PGPORT`, say where the database is."""
 
-WARM_UP_JOBS: Final = 1
-
 
 def enqueue_jobs(enqueue: Callable[[float], object]) -> None:
-    """Like `meter.enqueue_jobs`, after a job that opens the background connections too."""
-    enqueue(0.0)
+    """Like `meter.enqueue_jobs`. The first job opens the table's background connections too."""
+    meter.enqueue_jobs(enqueue, wait_connected=_flush_table)
+
+
+def _flush_table() -> None:
     if os.environ[LIBRARY] == TABLE:
         from dledger_py.tasks.table.tables import flush_tables  # The peer should not import this.
 
         flush_tables()
-    meter.enqueue_jobs(enqueue)
 
 
 def enqueue_jobs_async(enqueue: Callable[[float], Coroutine[Any, Any, object]]) -> None:

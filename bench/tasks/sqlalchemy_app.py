@@ -17,7 +17,7 @@ engine = create_engine(programs.DATABASE_URL)
 async_engine = create_async_engine(programs.DATABASE_URL)
 table = TaskTable(metadata := MetaData(), async_engine if IS_ASYNC else engine)
 has_table = os.environ[programs.LIBRARY] == programs.TABLE
-app = TaskApp(os.environ[programs.NAME], table=table if has_table else None)
+app = TaskApp(os.environ[meter.QUEUE], table=table if has_table else None)
 
 
 async def record_start_in_loop(enqueued_at: float) -> None:

@@ -16,35 +16,34 @@ import argparse
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
-from importlib import metadata
-from statistics import median
 from typing import Final, NamedTuple
 
 from attrs import evolve, frozen
 
-from bench.errors import PeerMissing
 from bench.report import Report, print_progress
 from bench.runner import Benchmark, Run
+from bench.worker.applications import (
+    BACKLOG,
+    CPU,
+    ENQUEUE,
+    START,
+    Application,
+    Figures,
+    add_goal,
+    medians,
+    require_packages,
+)
 from bench.worker.brokers import BROKERS
-from bench.worker.systems import SYSTEMS, Application, Job, System
+from bench.worker.systems import SYSTEMS, System, application_of
 
 BACKLOG_JOBS: Final = 2_000
 PACED_JOBS: Final = 40
-PAUSE_S: Final = 0.02
-WARM_UP_SHARE: Final = 0.1
 LARGE_JOBS: Final = 400
 LARGE_BYTES: Final = 100_000
 HANDLERS: Final = 50
 
-ENQUEUE: Final = "Enqueue (µs)"
-CPU: Final = "Caller's CPU time (µs)"
-START: Final = "Start after (ms)"
-BACKLOG: Final = "Backlog (jobs/s)"
 ONE_HANDLER: Final = "With 1 handler (ms)"
 MANY_HANDLERS: Final = f"With {HANDLERS} handlers (ms)"
-
-type Figures = dict[str, float]
-"""The results of one system in one round, by their headings."""
 
 
 class Goal(NamedTuple):
@@ -73,21 +72,12 @@ class Load:
 
 async def _measure_empty(run: Run, application: Application) -> Figures:
     backlog, paced = run.scaled(BACKLOG_JOBS, minimum=20), run.scaled(PACED_JOBS, minimum=15)
-    enqueue_s, cpu_s = await application.enqueue(backlog)
-    async with application.working() as wait_started:
-        rate = _rate(await wait_started(backlog))
-        await application.enqueue(paced, PAUSE_S)
-        jobs = (await wait_started(backlog + paced))[backlog:]
-    wait_s = median(job.started_at - job.enqueued_at for job in jobs)
-    return {ENQUEUE: enqueue_s * 1e6, CPU: cpu_s * 1e6, START: wait_s * 1e3, BACKLOG: rate}
+    return await application.measure(backlog=backlog, paced=paced)
 
 
 async def _measure_large(run: Run, application: Application) -> Figures:
     application = evolve(application, padding_bytes=LARGE_BYTES)
-    enqueue_s, cpu_s = await application.enqueue(backlog := run.scaled(LARGE_JOBS, minimum=20))
-    async with application.working() as wait_started:
-        rate = _rate(await wait_started(backlog))
-    return {ENQUEUE: enqueue_s * 1e6, CPU: cpu_s * 1e6, BACKLOG: rate}
+    return await application.measure(backlog=run.scaled(LARGE_JOBS, minimum=20))
 
 
 async def _measure_handlers(run: Run, template: Application) -> Figures:
@@ -100,11 +90,6 @@ async def _measure_handlers(run: Run, template: Application) -> Figures:
             jobs = await wait_started(HANDLERS)
         figures[heading] = (min(job.started_at for job in jobs) - command_at) * 1e3
     return figures
-
-
-def _rate(jobs: Sequence[Job]) -> float:
-    starts = sorted(job.started_at for job in jobs)[int(len(jobs) * WARM_UP_SHARE) :]
-    return (len(starts) - 1) / (starts[-1] - starts[0])
 
 
 LOADS: Final = {
@@ -156,7 +141,9 @@ async def measure(run: Run) -> None:
             for _ in range(run.rounds):
                 for name, rounds in results.items():
                     system = SYSTEMS[name]
-                    application = Application(system, brokers[system.broker], run.new_directory())
+                    application = application_of(
+                        system, brokers[system.broker], run.new_directory()
+                    )
                     rounds.append(await LOADS[load].measure(run, application))
                     values = ", ".join(f"{value:,.1f}" for value in rounds[-1].values())
                     print_progress(f"{load}, {name}: {values}")
@@ -166,33 +153,23 @@ async def measure(run: Run) -> None:
 def summarise(load: Load, results: Mapping[str, Sequence[Figures]], report: Report) -> None:
     """Report each system's medians, and the goals whose systems have both run."""
     for name, rounds in results.items():
-        medians = (median(figures[heading] for figures in rounds) for heading in rounds[0])
         table = report.table(load.title, " | ".join(["System", *rounds[0]]))
-        table.add(SYSTEMS[name].title, *medians)
+        table.add(SYSTEMS[name].title, *medians(rounds).values())
     for figure, plain, peer, limit, peer_figure in load.goals:
         for name in (plain, f"{plain}-secure"):
             if name not in results or (peer or name) not in results:
                 continue
             pairs = zip(results[name], results[peer or name], strict=True)
             ratios = [own[figure] / other[peer_figure or figure] for own, other in pairs]
-            ratio, is_rate = median(ratios), figure == BACKLOG
-            report.goal(
-                f"{load.title}: {figure}: {name} against {peer or peer_figure}",
-                f"{ratio:.2f} ({min(ratios):.2f}-{max(ratios):.2f})",
-                goal=f"at {'least' if is_rate else 'most'} {limit:g}",
-                is_met=ratio >= limit if is_rate else ratio <= limit,
-            )
+            subject = f"{load.title}: {figure}: {name} against {peer or peer_figure}"
+            add_goal(report, subject, figure, ratios, limit)
 
 
 def _check_installed(system: System, report: Report) -> None:
     packages = [system.library] if system.library != "worker" else []
     if system.broker.startswith("redis"):
         packages.append("redis")
-    for name in packages:
-        try:
-            report.header[name] = metadata.version(name)
-        except metadata.PackageNotFoundError:
-            raise PeerMissing(f"{name} is not installed: pip install '.[bench-worker]'") from None
+    require_packages(report, packages, extra="bench-worker")
 
 
 def _add_options(parser: argparse.ArgumentParser) -> None:

@@ -44,10 +44,13 @@ def _starts_file() -> int:
     return os.open(STARTS_FILE, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
 
-def enqueue_jobs(enqueue: Callable[[float], object]) -> None:
+def enqueue_jobs(
+    enqueue: Callable[[float], object], *, wait_connected: Callable[[], object] = lambda: None
+) -> None:
     """Enqueue jobs one at a time, and print the mean cost of all but the first, which connects."""
     count, pause_s = int(os.environ[JOBS]) - 1, float(os.environ[PAUSE_S])
     enqueue(time.time())
+    wait_connected()
     started_at, cpu_at_start = time.perf_counter(), time.process_time()
     for _ in range(count):
         if pause_s:
