@@ -218,6 +218,8 @@ class HeartbeatHandler:
         forwarded, so that the leader releases them. Unlike a report, it cannot overtake the
         acknowledgements.
         """
+        if request.only_ends_polls:
+            return self._end_polls(request.consumer_group or "", context)
         if request.consumer_group:
             consumer = self.relayed.of(context)
             self._release_long_polls(consumer, request.consumer_group)
@@ -322,6 +324,15 @@ class HeartbeatHandler:
             if consumer.group_name in changed_groups:
                 topics = {subscription.topic for subscription in consumer.subscription_data_set}
                 self._release_long_polls(connection, consumer.group_name, topics)
+
+    def _end_polls(
+        self, group: str, context: RequestContext
+    ) -> Response[Any] | DeferredResponse[Any]:
+        """End the polls of a consumer that is about to leave, including the forwarded ones."""
+        self._release_long_polls(self.relayed.of(context), group)
+        if self.relayed.is_watched(context.connection) and not self.broker.leadership.leads:
+            return self.broker.leadership.relay(context)
+        return Response()
 
     def _release_long_polls(
         self, connection: Connection, group: str, kept_topics: Collection[str] = ()

@@ -122,6 +122,9 @@ POLL_TIMEOUT_S = 15.0
 
 CLOSE_TIMEOUT_S = 5.0
 
+END_POLLS_TIMEOUT_S = 1.0
+"""How long a closing consumer waits for a broker that has been asked to end its long polls."""
+
 RESPONSE_WAIT_S = 0.1
 """How long a closing consumer waits for a pop response.
 
@@ -775,6 +778,7 @@ class PopConsumer:
                 self._outcomes.release(later)
                 self._outcomes.release(ready, self._poll_s if withheld_messages else 0.0)
                 await self._wait_for_reports()
+                await self._end_polls()
         finally:  # Under asyncio, `Task.cancel` ignores the shield.
             self._ended, deadline = True, anyio.current_time() + CLOSE_TIMEOUT_S
             if not self._has_left_messages:  # Leaving would end the leases of ordered ones.
@@ -796,6 +800,23 @@ class PopConsumer:
             await self._outcomes.wait_reported()
             if len(self._pending_pops) == count:
                 return
+
+    async def _end_polls(self) -> None:
+        """End the pops that wait on our brokers, and release what they have received meanwhile.
+
+        Leaving ends every lease as a failed attempt, even if its response is still on the way.
+        """
+
+        def is_polling() -> bool:
+            is_apache = self._services.requester.is_apache
+            return not all(is_apache(pop.queue) for pop in self._pending_pops)
+
+        if is_polling() and not self._has_left_messages:
+            with anyio.move_on_after(END_POLLS_TIMEOUT_S):
+                await self._services.membership.end_polls(self.group)
+                while is_polling():
+                    await self._wait()
+        await self._outcomes.wait_reported()
 
     def _may_pop_again(self) -> bool:
         """Check whether a pop in flight could receive a message that this consumer returns."""

@@ -198,23 +198,35 @@ class Heartbeats:
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying, even if cancelled."""
         del self._memberships[group]
+        request = UnregisterClient(client_id=self.client_id, consumer_group=group)
         with anyio.move_on_after(HEARTBEAT_TIMEOUT_S, shield=True):
-            async with anyio.create_task_group() as tasks:
-                for address in self._brokers():
-                    tasks.start_soon(self._unregister, address, group)
+            await self._unregister_everywhere(request)
 
-    async def _unregister(self, address: str, group: str) -> None:
+    async def end_polls(self, group: str) -> None:
+        """Make the brokers respond to the waiting pops of *group*, which is about to be left.
+
+        A broker that does not know this request treats it as `leave`.
+        """
+        await self._unregister_everywhere(
+            UnregisterClient(client_id=self.client_id, consumer_group=group, only_ends_polls=True)
+        )
+
+    async def _unregister_everywhere(self, request: UnregisterClient) -> None:
+        async with anyio.create_task_group() as tasks:
+            for address in self._brokers():
+                tasks.start_soon(self._unregister, address, request)
+
+    async def _unregister(self, address: str, request: UnregisterClient) -> None:
         connection = self._pool.get_if_open(address)
         if connection is None:
             return  # The broker unregistered this client when the connection closed.
         try:
-            request = UnregisterClient(client_id=self.client_id, consumer_group=group)
             await connection.call(request, timeout_s=HEARTBEAT_TIMEOUT_S)
         except ClientError as error:
             logger.debug(
                 "could not notify %s that this client left consumer group %r: %s",
                 address,
-                group,
+                request.consumer_group,
                 error,
             )
 

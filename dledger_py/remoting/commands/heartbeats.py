@@ -175,3 +175,4 @@ class UnregisterClient(Request[None]):
     client_id: str = wire("clientID")
     producer_group: str | None = None
     consumer_group: str | None = None
+    only_ends_polls: bool | None = None  # Extension: the consumer keeps its leases for now.

@@ -38,6 +38,20 @@ def test_messages_of_an_unregistered_consumer_are_available_immediately(harness)
     assert [1] == again.times
 
 
+def test_a_consumer_that_only_ends_its_polls_keeps_its_leases(harness) -> None:
+    harness.send(b"on the way")
+    (handle,) = harness.pop().handles
+    assert harness.ask(pop(poll_time=15_000)) is None
+
+    harness.ask(UnregisterClient(client_id="c1", consumer_group=GROUP, only_ends_polls=True))
+    advance_clock(harness, 0)
+
+    assert not harness.held_pops.waiting
+    assert 0 == harness.change(handle, 0, suspend=True).code
+    advance_clock(harness, 1)
+    assert [0] == harness.pop().times
+
+
 def test_messages_popped_in_order_return_to_their_queue(harness) -> None:
     harness.send(b"1", b"2")
     harness.pop(order=True)

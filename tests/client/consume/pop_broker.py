@@ -57,6 +57,9 @@ class Broker:
     def is_apache(self, _queue):
         return False
 
+    def leave(self, _group):
+        self.attempts_at_leave = dict(self.attempts)
+
     async def request_once(self, queue, pop, _timeout_s, _accepted=()):
         await trio.sleep(LATENCY_S)
         if isinstance(pop, PollingInfo):
@@ -157,7 +160,9 @@ async def fake_client(broker: Broker, clock_error_s: float = 0):
             tasks=tasks,
             pool=SimpleNamespace(environment=DEFAULT_ENVIRONMENT, watch=None),
             routes=SimpleNamespace(get=route, get_cached=lambda topic: None),
-            membership=AsyncMock(join=Mock(), on_job_refused={}),
+            membership=AsyncMock(
+                join=Mock(), leave=AsyncMock(side_effect=broker.leave), on_job_refused={}
+            ),
             tracer=None,
         )
         services.group_start = partial(Services.group_start, services)

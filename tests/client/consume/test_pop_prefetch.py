@@ -270,8 +270,18 @@ async def test_closing_does_not_count_an_attempt_for_unseen_messages(
     assert [] == broker.invisible
 
 
+async def test_a_message_on_its_way_is_returned_before_its_consumer_leaves(autojump_clock) -> None:
+    broker = Broker(a=1)
+    broker.transit_s = 0.5
+    async with client(broker) as consumer, consumer():
+        await trio.sleep(0.01)
+
+    assert {("a", 0): 0} == broker.attempts_at_leave
+
+
 async def test_a_message_popped_after_its_consumer_closed_is_returned(autojump_clock) -> None:
     broker = Broker()
+    broker.is_apache = lambda _queue: True
     async with client(broker) as consumer:
         async with consumer():
             await trio.sleep(1)
@@ -326,7 +336,7 @@ async def test_the_broker_can_tell_a_retry_from_a_renewal_and_a_release(autojump
 
     kinds = [(change.offset, change.retry, change.suspend) for change in broker.changes]
     assert [(0, False, False), (0, True, False)] == kinds[:2]
-    assert [(1, False, False), (1, None, True)] == [kind for kind in kinds if kind[0] == 1]
+    assert [(1, False, False), (1, None, True)] == [kind for kind in kinds if kind[0] == 1][:2]
     assert {43_200_000} == {change.hold_time for change in broker.changes} - {None}
 
 
