@@ -68,6 +68,12 @@ async def broker_of_key(client: Client, topic: str, message: Message) -> str | N
     return None
 
 
+async def places_by_group(client: Client, topic: str) -> bool:
+    """Check whether a message group may choose the queue, which otherwise has another meaning."""
+    route = await client._services.routes.get(topic, publish=True)
+    return not (route.is_compacted or route.has_priorities)
+
+
 def purge(client: sync.Client, group: str, topic: str) -> int | None:
     """Purge a consumer group's queue, and count the messages, or return None if a group cannot.
 

@@ -426,6 +426,17 @@ async def test_a_copy_that_dies_too_is_a_new_dead_letter(shop):
     assert {"ready": 3} == await shop.counts()
 
 
+@pytest.mark.parametrize(("message_type", "group"), [(None, "k"), ("PRIORITY", None)])
+async def test_a_copy_in_another_topic_keeps_its_message_group(shop, message_type, group):
+    await shop.client.create_topic(to := f"{shop.name}-other", queues=1, message_type=message_type)
+    await shop.send("a", group="k")
+    await shop.receive(1, lambda message: message.reject("broken"))
+
+    await shop.resend(to=to)
+
+    assert [group] == [message.group for message in (await shop.client.pull(to, 0, 0)).messages]
+
+
 async def test_dead_letters_whose_copies_cannot_have_a_key_are_resent(shop):
     for size in range(32_767, 32_000, -4):
         with suppress(ValueError, ClientError):

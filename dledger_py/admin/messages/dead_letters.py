@@ -165,7 +165,8 @@ async def resend_dead_letter(
     With *once*, the copy has an idempotency key if possible. This function neither checks nor sets
     the dead letter's mark, as a `Resender` does.
 
-    A copy in the original topic keeps its message group, priority or lite topic. A lite group has
+    A copy in the original topic keeps its message group, priority or lite topic. In another topic,
+    it keeps its message group, unless that topic is compacted or has priorities. A lite group has
     no retry topic, so for its dead letters, `to` must name a topic.
 
     The durability guarantee and the errors are the same as for `Client.send`.
@@ -197,12 +198,15 @@ async def resend_dead_letter(
     # In a retry topic, the broker accepts a key only from a copy that names its original topic.
     once = once and has_room and (to is not None or props.RETRY_TOPIC in properties)
     queue = await _retry_queue(client, dead_letter, group) if to is None else None
+    message_group = dead_letter.group
+    if message_group and to is not None and not is_original_topic:
+        message_group = message_group if await job_requests.places_by_group(client, to) else None
     return await client.send(
         to or RETRY_PREFIX + group,
         dead_letter.body,
         tag=dead_letter.tag,
         keys=dead_letter.keys,
-        group=dead_letter.group if to is None or is_original_topic else None,
+        group=message_group,
         properties=properties,
         compression=dead_letter.compression,
         queue=queue,
