@@ -95,6 +95,8 @@ class PopBatch:
             self._propose_pops()
         self.waiting += 1
         self._pops.append((pop, on_popped, on_error))
+        if not pop.ordered:
+            self._proposer.pacer.has_unordered_pop = True
         self._lease_requests += len(pop.lease_requests)
         if isinstance(pop, DeferringPop):
             self._lease_requests += sum(

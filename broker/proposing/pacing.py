@@ -13,6 +13,8 @@ any of the following is true:
 - Rounds wait for the disks, the batched messages are large enough to pay for a round of their own,
   and at most one round is in flight. The members then prepare one half of the load while their
   disks sync the other half.
+- An unordered pop is waiting, the last round had none, and at most one round is in flight. The
+  expected requests may be the acknowledgements of the messages that this pop has yet to deliver.
 
 See also: `docs/decisions/replication-rounds.md` has the measurements.
 """
@@ -62,6 +64,9 @@ class Pacer:
     """The time until which the batched requests may wait, or 0 if no request is waiting."""
     has_ordered_acks: bool = field(default=False, init=False)
     """Set this when an ordered message is acknowledged. It applies to the next estimate."""
+    has_unordered_pop: bool = field(default=False, init=False)
+    """Set this when such a pop joins the next round."""
+    _last_round_had_pop: bool = field(default=False, init=False)
     _rounds_in_flight: int = field(default=0, init=False)
     _wait_ns: int = field(default=WAIT_MAX_NS, init=False)
     _target: float = field(default=0, init=False)
@@ -73,6 +78,8 @@ class Pacer:
         """Check whether a round should start for `waiting` requests, which must be at least one."""
         in_flight = self._rounds_in_flight
         if not in_flight and waiting >= self._target:
+            return True
+        if self.has_unordered_pop and not self._last_round_had_pop and in_flight < 2:
             return True
         now_ns = self._monotonic_ns()
         if not self.due_ns:
@@ -106,6 +113,7 @@ class Pacer:
         """Record that a round has started, and return the time to pass to `complete`."""
         self._rounds_in_flight += 1
         self.due_ns = 0
+        self._last_round_had_pop, self.has_unordered_pop = self.has_unordered_pop, False
         return self._monotonic_ns()
 
     def complete(self, started_ns: int, requests: int, waiting: int) -> None:
