@@ -74,6 +74,7 @@ def test_a_postponed_job_waits_and_is_listed_with_its_earlier_attempts(
     ]
 
 
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 def test_a_postponed_message_keeps_its_priority_and_its_consumer_does_not_yield(
     rocketmq, rocketmq_worker, monkeypatch
 ):
