@@ -105,10 +105,10 @@ async def test_the_search_continues_while_it_finds_unmarked_copies(monkeypatch):
 @pytest.mark.parametrize("command", ["consumerProgress", "topicList -c"])
 async def test_a_list_does_not_connect_or_look_up_routes_for_each_row(monkeypatch, command):
     monkeypatch.setattr("dledger_py.admin.requests.shared_connections.REUSE_S", 3600)
-    async with open_dead_letters(1) as (_, admin, client, _):
+    async with open_dead_letters(1) as (cluster, admin, client, _):
         calls, counts = record_calls(monkeypatch, Admin, "_connect_to", "cluster_routes"), []
         for name in ("first", "second"):
-            await client.create_topic(name)
+            await create_in_one_group(cluster.address, name)
             await client.commit_offset(name, name, 0, 0)
             calls.clear()
             assert name in await run(admin, command)

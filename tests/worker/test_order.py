@@ -84,7 +84,8 @@ async def test_a_pop_consumer_follows_each_topic_even_if_it_is_created_later(roc
         for text in ("a1", "a2", "b1"):
             await mq.send("Payments", text, group=text[0])
         with anyio.fail_after(30):
-            first, other = await anext(messages), await anext(messages)
+            payments = [await anext(messages), await anext(messages)]
+            first, other = sorted(payments, key=lambda message: message.group)
             for text in ("m1", "m2"):
                 await mq.send("Mails", text, group="m")
             mails = [await anext(messages), await anext(messages)]

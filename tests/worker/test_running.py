@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import anyio
 import pytest
 
+from dledger_py.admin import Admin
 from dledger_py.client import Client, ConsumerFailed, Message, NoNameServer, Sql, connect, sync
 from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.worker import Reject, Retry, Worker
@@ -684,4 +685,5 @@ async def test_consumer_groups_share_their_first_heartbeats(rocketmq):
             for name in names:
                 await rocketmq.assert_delivered("Orders", b"a", to=name)
 
-    assert [names] == [sorted(groups) for groups in heartbeats if groups]
+    broker_groups = await Admin(rocketmq.address).masters(None, None)
+    assert [names] * len(broker_groups) == [sorted(groups) for groups in heartbeats if groups]

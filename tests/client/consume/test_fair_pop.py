@@ -9,6 +9,7 @@ from dledger_py.client import connect
 from dledger_py.client.pop.options import pop_options
 
 
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 async def test_keys_take_turns_within_their_level_while_the_clock_waits(rocketmq):
     await rocketmq.create_topic("t", queues=2, type="PRIORITY")
     started = []
