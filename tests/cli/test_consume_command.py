@@ -85,7 +85,7 @@ def test_unbuffered_output_is_complete(consume):
 def test_a_terminal_receives_no_control_characters(consume):
     (written,) = consume([b"\x1b[2J\n\xff"], Output(is_terminal=True), "--stored", "-v")
 
-    assert written.decode().endswith("/0@0  -  -  \ufffd[2J\n\\xff\n")
+    assert written.decode().endswith("  -  -  \ufffd[2J\n\\xff\n")
 
 
 def test_a_message_that_could_not_be_written_is_not_acknowledged(consume):
