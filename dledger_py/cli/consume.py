@@ -27,6 +27,7 @@ from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import Selection
 
 _TAIL_STARTS = {"first": datetime.fromtimestamp(0, UTC), "last": None}
+_OUTPUT = "standard output"
 
 
 @click.command()
@@ -97,6 +98,8 @@ def consume(
     other consumers. With -g, the group skips the messages that --tag or --sql rejects, so the
     command asks for confirmation.
     """
+    if sys.stdout is None:
+        raise click.UsageError("standard output is closed; redirect it to /dev/null instead")
     if tag is not None and sql is not None:
         raise click.UsageError("--tag and --sql cannot be used together")
     if group is not None and stored:
@@ -147,8 +150,11 @@ def consume(
     try:
         with usage_errors():
             run_client(read if group is None else partial(receive, group=group))
-    except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except OSError as error:
+        if error.filename == _OUTPUT:  # Python would try to write the rest again when it exits.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        if not isinstance(error, BrokenPipeError):  # A reader may close the pipe, as `head` does.
+            raise
 
 
 def _start(begin: str) -> From:
@@ -171,10 +177,24 @@ def _report_failure(error: ClientError) -> None:
 
 def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None:
     """Print messages, and return once the operating system has all of their output."""
-    if as_json:
-        documents = map(message_as_json, messages)
-        print("\n".join(map(partial(json.dumps, ensure_ascii=False), documents)), flush=True)
-        return
+    lines = _as_json(messages) if as_json else _as_bodies(messages, verbose=verbose)
+    output = memoryview(b"\n".join([*lines, b""]))
+    try:
+        while output:  # An unbuffered stream may accept only a part, which `print` would ignore.
+            output = output[sys.stdout.buffer.write(output) :]
+        sys.stdout.buffer.flush()
+    except OSError as error:
+        error.filename = _OUTPUT
+        raise
+
+
+def _as_json(messages: Sequence[Message]) -> list[bytes]:
+    documents = map(message_as_json, messages)
+    lines = map(partial(json.dumps, ensure_ascii=False), documents)
+    return [line.encode("utf-8", "backslashreplace") for line in lines]
+
+
+def _as_bodies(messages: Sequence[Message], *, verbose: bool) -> list[bytes]:
     bodies = [body_bytes(message).removesuffix(b"\n") for message in messages]
     if sys.stdout.isatty():  # Other programs receive the bytes unchanged.
         bodies = [
@@ -185,10 +205,7 @@ def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None
             _encoded(_heading(message)) + body
             for message, body in zip(messages, bodies, strict=True)
         ]
-    output = memoryview(b"\n".join([*bodies, b""]))
-    while output:  # An unbuffered stream may accept only a part.
-        output = output[sys.stdout.buffer.write(output) :]
-    sys.stdout.buffer.flush()
+    return bodies
 
 
 def _heading(message: Message) -> str:

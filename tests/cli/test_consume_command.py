@@ -1,6 +1,7 @@
 """Tests of what `dledger consume` writes, and of what it does to a consumer group."""
 
 import io
+import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -53,7 +54,9 @@ def consume(rocketmq, dledger, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(sys, "stdout", stream)
             try:
-                dledger("consume", "Orders", "--from", "first", *options, "-n", rocketmq.address)
+                output.result = dledger(
+                    "consume", "Orders", "--from", "first", *options, "-n", rocketmq.address
+                )
             finally:
                 output.on_write = lambda: None
                 writes = list(output.writes)
@@ -82,19 +85,37 @@ def test_unbuffered_output_is_complete(consume):
     assert b"\xff" * 1500 + b"\n" == b"".join(writes)
 
 
+def test_unbuffered_json_is_complete(consume):
+    writes = consume(["é" * 1500, "last"], Output(), "--stored", "--json", is_buffered=False)
+
+    assert ["é" * 1500, "last"] == [json.loads(x)["body"] for x in b"".join(writes).splitlines()]
+
+
+def test_a_closed_output_is_refused_before_anything_is_acknowledged(rocketmq, dledger, monkeypatch):
+    dledger("send", "Orders", "a", "-n", rocketmq.address)
+    command = ("consume", "Orders", "-g", "billing", "-c", "1", "-n", rocketmq.address)
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", None)
+        assert "standard output is closed" in dledger(*command, "--json").err
+
+    assert "a\n" == dledger(*command).out
+
+
 def test_a_terminal_receives_no_control_characters(consume):
     (written,) = consume([b"\x1b[2J\n\xff"], Output(is_terminal=True), "--stored", "-v")
 
     assert written.decode().endswith("  -  -  \ufffd[2J\n\\xff\n")
 
 
-def test_a_message_that_could_not_be_written_is_not_acknowledged(consume):
+def test_a_message_that_could_not_be_written_is_not_acknowledged(consume, tmp_path):
     def fill_the_disk():
         if output.writes:
             raise OSError(28, "No space left on device")
 
     output = Output(on_write=fill_the_disk)
-    with pytest.raises(OSError, match="No space"):
+    with (tmp_path / "output").open("w") as file:
+        output.fileno = file.fileno
         consume(["a", "b"], output, "-g", "billing")
 
+    assert "dledger: standard output: No space left on device\n" == output.result.err
     assert [b"b\n"] == consume(["c"], Output(), "-g", "billing", "-c", "1")
