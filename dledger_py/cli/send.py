@@ -140,7 +140,11 @@ def send(
         if lines:
             fits_batches = group and delay is None and priority is None and lite_topic is None
             sender = _LineSender(send_body, send_batch if fits_batches else None)
-            return await sender.send_input(1 if group or lite_topic else IN_FLIGHT_MAX)
+            try:
+                return await sender.send_input(1 if group or lite_topic else IN_FLIGHT_MAX)
+            except* KeyboardInterrupt, trio.Cancelled:
+                hint(f"at least {sender.sent_count} lines were sent before the interruption")
+                raise
         if body is None or body == "-":
             return await send_body(sys.stdin.buffer.read())
         # Send exactly the bytes of the argument.
@@ -202,7 +206,7 @@ class _LineSender:
     _send_body: Callable[[bytes], Awaitable[object]]
     _send_batch: Callable[[Sequence[bytes]], Awaitable[object]] | None
     """Sends lines that arrive together and must keep their order, so they share a round trip."""
-    _sent_count: int = field(default=0, init=False)
+    sent_count: int = field(default=0, init=False)
 
     async def send_input(self, in_flight: int) -> int:
         """Return the number of acknowledged messages.
@@ -233,9 +237,9 @@ class _LineSender:
                 except NotText as error:
                     failures.append(error)
         if failures:
-            click.echo(f"dledger: {self._sent_count} lines were sent before this error:", err=True)
+            click.echo(f"dledger: {self.sent_count} lines were sent before this error:", err=True)
             raise failures[0]
-        return self._sent_count
+        return self.sent_count
 
     async def _send(self, bodies: Sequence[bytes]) -> None:
         if self._send_batch is not None and len(bodies) > 1:
@@ -246,11 +250,11 @@ class _LineSender:
                     raise
                 self._send_batch = None  # One line is at fault, or the topic accepts no batches.
             else:
-                self._sent_count += len(bodies)
+                self.sent_count += len(bodies)
                 return
         for body in bodies:
             await self._send_body(body)
-            self._sent_count += 1
+            self.sent_count += 1
 
 
 def _parse_property(text: str) -> tuple[str, str]:

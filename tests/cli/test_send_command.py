@@ -104,6 +104,16 @@ def test_ordered_lines_are_sent_up_to_a_bad_one(send_lines) -> None:
     assert "2 lines were sent before this error" in result.err
 
 
+def test_an_interrupted_command_says_how_many_lines_it_has_sent(send_lines, monkeypatch) -> None:
+    monkeypatch.setattr(Client, "send_batch", AsyncMock(side_effect=[None, KeyboardInterrupt]))
+    monkeypatch.setattr("dledger_py.cli.send.BATCH_LINES_MAX", 2)
+
+    result, _ = send_lines(["1", "2", "3", "4"])
+
+    assert INTERRUPTED == result.code
+    assert "at least 2 lines were sent" in result.err
+
+
 def test_the_lines_of_a_refused_batch_are_sent_singly(send_lines, monkeypatch) -> None:
     refusal = SendRefused("Logs", "1", "no batches", retryable=False)
     monkeypatch.setattr(Client, "send_batch", AsyncMock(side_effect=refusal))
