@@ -93,6 +93,22 @@ async def test_a_stopped_group_matters_only_to_its_topics_even_if_they_are_read_
                 await cluster.admin.topic_status(topic)
 
 
+async def test_a_topic_is_not_denied_if_its_group_stops_during_the_call(tmp_path, monkeypatch):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", B)
+        await cluster.settle()
+        topic_route = Admin.topic_route
+
+        async def stop_first(admin, topic):
+            await cluster.stop(B)
+            return await topic_route(admin, topic)
+
+        monkeypatch.setattr(Admin, "topic_route", stop_first)
+
+        with pytest.raises(GroupsMissing, match=B):
+            await cluster.admin.topic_hosts("orders")
+
+
 async def test_a_client_does_not_reset_only_a_part_of_a_topic(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("orders")

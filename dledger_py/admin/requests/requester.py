@@ -393,12 +393,16 @@ class Requester:
 
         **Raises** GroupsMissing, or NoRoute if there are none.
         """
-        absent = absent_groups(info := await self.cluster_routes(), None)
-        absent = {name: reason for name, reason in absent.items() if broker_name in (None, name)}
+
+        def absent_in(info: ClusterInfo) -> dict[str, str]:
+            reasons = absent_groups(info, None).items()
+            return {name: reason for name, reason in reasons if broker_name in (None, name)}
+
+        absent = absent_in(info := await self.cluster_routes())
         try:
             route = await self.topic_route(topic)
-        except NoRoute:
-            report_missing(absent)
+        except NoRoute:  # The topic's broker group may have stopped since the first request.
+            report_missing(absent | absent_in(await self.cluster_routes()))
             raise
         groups, missing = await self._responding(
             info,
