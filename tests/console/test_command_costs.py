@@ -102,6 +102,19 @@ async def test_the_search_continues_while_it_finds_unmarked_copies(monkeypatch):
         assert "70 skipped" in await run(admin, f"{RESEND} --all")
 
 
+async def test_a_resend_does_not_count_the_copies_of_a_simultaneous_one(monkeypatch):
+    async with open_dead_letters(3) as (_, admin, _, first):
+        with monkeypatch.context() as patch:  # The other resend has not marked its copy yet.
+            patch.setattr(job_requests, "mark_resent", AsyncMock(return_value=False))
+            await run(admin, f"{RESEND} -o {first}")
+        monkeypatch.setattr(resender._CopySearch, "copied", AsyncMock(return_value=set()))
+
+        output = await run(admin, f"{RESEND} --all")
+
+        assert "1 skipped" in output
+        assert " 2 sent" in output
+
+
 @pytest.mark.parametrize("command", ["consumerProgress", "topicList -c"])
 async def test_a_list_does_not_connect_or_look_up_routes_for_each_row(monkeypatch, command):
     monkeypatch.setattr("dledger_py.admin.requests.shared_connections.REUSE_S", 3600)

@@ -219,8 +219,12 @@ class Resender:
 
         async def send(letter: Message) -> None:
             receipt = await resend_dead_letter(self.client, letter, self.group, self.to, once=once)
-            receipts[letter.queue_offset] = receipt
-            self.progress.advance(1)
+            if receipt.duplicate:  # Another command has sent the copy.
+                skipped[letter.queue_offset] = "resent"
+                copied.add(letter.queue_offset)
+            else:
+                receipts[letter.queue_offset] = receipt
+                self.progress.advance(1)
 
         unsent = [letter for letter in window if letter.queue_offset not in skipped]
         try:
