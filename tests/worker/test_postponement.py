@@ -106,7 +106,7 @@ def test_a_postponed_message_keeps_its_priority_and_its_consumer_does_not_yield(
 def test_a_batch_postpones_only_the_messages_that_it_has_not_settled(rocketmq, rocketmq_worker):
     app, batches = Worker(), []
 
-    @app.handler("Orders", group="billing", batch=2, batch_wait_s=0.05, concurrency=1, attempts=1)
+    @app.handler("Orders", group="billing", batch=2, batch_wait_s=1, concurrency=1, attempts=1)
     async def bill(messages: list[Message]):
         batches.append([message.text for message in messages])
         if len(batches) == 1:

@@ -41,7 +41,8 @@ def test_only_the_selected_handlers_and_their_timers_run(app, rocketmq, rocketmq
         owner = worker._target.running._handlers[-2].job_owner
 
     assert ["mail", "mail#2", "periodic-report", "periodic-report.timer"] == list(handlers)
-    assert (1, []) == (handlers["periodic-report"].succeeded, rocketmq.messages("periodic-clean"))
+    assert handlers["periodic-report"].succeeded in (1, 2)  # A real hour may have ended meanwhile.
+    assert [] == rocketmq.messages("periodic-clean")
     assert ("billing", "invoice-mail", "lists", "mail") == owner.groups
 
 
