@@ -1,4 +1,4 @@
-"""The fixtures for the `dledger site` commands."""
+"""The fixtures for the tests of sites and of the `dledger site` commands."""
 
 import json
 
@@ -7,6 +7,8 @@ import structlog
 import trio
 
 from dledger_py.cli.main import main
+from dledger_py.runtime import freezes
+from tests.polling import PATIENCE_S
 
 
 @pytest.fixture
@@ -36,3 +38,9 @@ def run(capsys):
         yield run
     for line in logs:
         print(line)  # pytest shows these lines only if the test has failed.
+
+
+@pytest.fixture(autouse=True)
+def _no_freezes(monkeypatch):
+    """Keep a stall of this process from making its members refuse a step of a promotion."""
+    monkeypatch.setattr(freezes, "FREEZE_S", PATIENCE_S)
