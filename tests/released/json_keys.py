@@ -14,7 +14,7 @@ import time
 from collections import defaultdict
 from contextlib import redirect_stderr, redirect_stdout
 from datetime import timedelta
-from io import StringIO
+from io import BytesIO, StringIO, TextIOWrapper
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -105,9 +105,10 @@ class Shell:
     async def call(self, line):
         """Return the exit code, the standard output and the standard error of a command line."""
         words = shlex.split(line) + (["-n", self.name_servers] if self.name_servers else [])
-        with redirect_stdout(StringIO()) as output, redirect_stderr(StringIO()) as errors:
+        output = TextIOWrapper(BytesIO(), "utf-8", write_through=True)  # `consume` writes bytes.
+        with redirect_stdout(output), redirect_stderr(StringIO()) as errors:
             code = await trio.to_thread.run_sync(_exit_code, words)
-        return code, output.getvalue(), errors.getvalue()
+        return code, output.buffer.getvalue().decode(), errors.getvalue()
 
 
 def _exit_code(words):
