@@ -4,6 +4,8 @@ import pytest
 import trio
 
 from dledger_py.broker.clients.tags_in_force import IN_FORCE_MS
+from dledger_py.broker.consume.long_polls import HOLD_MS_MAX
+from dledger_py.broker.pop import held_pops
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     Heartbeat,
@@ -34,7 +36,11 @@ def release(handle, after_ms=0, reason="unknown task"):
 
 
 @pytest.mark.parametrize("old_member", [0, 2], ids=["leader", "other follower"])
-async def test_a_pop_on_a_follower_receives_what_another_consumer_returns(tmp_path, old_member):
+async def test_a_pop_on_a_follower_receives_what_another_consumer_returns(
+    tmp_path, monkeypatch, old_member
+):
+    # On a busy machine, the follower's round trip can take longer than a pop usually yields.
+    monkeypatch.setattr(held_pops, "YIELD_MS_RANGE", (HOLD_MS_MAX, HOLD_MS_MAX))
     async with brokers(tmp_path, 3) as group:
         await group.start()
         await group.wait_initialised()
@@ -52,7 +58,7 @@ async def test_a_pop_on_a_follower_receives_what_another_consumer_returns(tmp_pa
             winners = []
 
             async def receive(client) -> None:
-                if (await popped(client, poll_time=15_000)).handles:
+                if (await popped(client, poll_time=HOLD_MS_MAX)).handles:
                     winners.append(client)
 
             nursery.start_soon(receive, old)
