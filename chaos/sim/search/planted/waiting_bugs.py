@@ -1,6 +1,7 @@
-"""Planted bugs in messages that wait: for a verdict, for their time or for a retry."""
+"""Planted bugs in pops that wait, and in messages that wait for a verdict, a time or a retry."""
 
 from chaos.sim.search.planted.planting import Bug
+from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.state.commands.transaction_batches import EndTransactions
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.purges import Purges
@@ -50,5 +51,17 @@ BUGS = (
         name="A purge leaves the timer wheel alone.",
         finding="dropped:",
         edits=((Purges.put, "= position", "= bug(position, 0)"),),
+    ),
+    Bug(
+        key="early_lease_ignores_filter",
+        name="A pop with a filter leases a message before it has seen it.",
+        finding="filter:",
+        edits=(
+            (
+                PopOperation._accepts_any_message,
+                "not (is_filtered or",
+                "not (bug(bool(is_filtered), False) or",
+            ),
+        ),
     ),
 )
