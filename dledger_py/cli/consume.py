@@ -178,10 +178,8 @@ def _report_failure(error: ClientError) -> None:
 def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None:
     """Print messages, and return once the operating system has all of their output."""
     lines = _as_json(messages) if as_json else _as_bodies(messages, verbose=verbose)
-    output = memoryview(b"\n".join([*lines, b""]))
     try:
-        while output:  # An unbuffered stream may accept only a part, which `print` would ignore.
-            output = output[sys.stdout.buffer.write(output) :]
+        sys.stdout.buffer.write(b"\n".join([*lines, b""]))
         sys.stdout.buffer.flush()
     except OSError as error:
         error.filename = _OUTPUT

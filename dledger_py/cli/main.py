@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Sequence
-from io import StringIO
+from io import RawIOBase, StringIO
 
 import click
 
@@ -28,6 +28,7 @@ def cli() -> None:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and exit with one of the codes in the `exits` module."""
     write_utf8()
+    _buffer_output()
     try:
         code = cli.main(arguments, prog_name="dledger", standalone_mode=False)
     except click.ClickException as error:
@@ -51,3 +52,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
         code, message = description
         fail(message, code)
     sys.exit(code if isinstance(code, int) else DONE)
+
+
+def _buffer_output() -> None:
+    """Give standard output a line buffer if `PYTHONUNBUFFERED` has left it without a buffer.
+
+    A signal, such as that of Ctrl-Z, can end a write early. Only a buffer then writes the rest.
+    """
+    stream = sys.__stdout__
+    if stream is not None and stream is sys.stdout and isinstance(stream.buffer, RawIOBase):
+        sys.stdout = open(  # noqa: SIM115
+            stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False
+        )

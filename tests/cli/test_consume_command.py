@@ -1,7 +1,6 @@
 """Tests of what `dledger consume` writes, and of what it does to a consumer group."""
 
 import io
-import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -26,7 +25,7 @@ def test_a_filter_skips_a_groups_messages_only_if_forced(rocketmq, dledger, monk
 
 
 class Output(io.RawIOBase):
-    """The file behind standard output. It accepts at most 1,000 bytes per write."""
+    """The file behind standard output."""
 
     def __init__(self, *, is_terminal=False, on_write=lambda: None):
         self.writes, self.is_terminal, self.on_write = [], is_terminal, on_write
@@ -39,18 +38,18 @@ class Output(io.RawIOBase):
 
     def write(self, data):
         self.on_write()
-        self.writes.append(bytes(data[:1000]))
-        return len(self.writes[-1])
+        self.writes.append(bytes(data))
+        return len(data)
 
 
 @pytest.fixture
 def consume(rocketmq, dledger, monkeypatch):
     """Return a function that stores some bodies, and consumes them into an `Output`."""
 
-    def consume(bodies, output, *options, is_buffered=True):
+    def consume(bodies, output, *options):
         with sync.connect(rocketmq.address) as client:
             client.send_batch("Orders", bodies, queue=0)
-        stream = io.TextIOWrapper(io.BufferedWriter(output) if is_buffered else output, "utf-8")
+        stream = io.TextIOWrapper(io.BufferedWriter(output), "utf-8")
         with monkeypatch.context() as patch:
             patch.setattr(sys, "stdout", stream)
             try:
@@ -77,18 +76,6 @@ def test_the_messages_of_a_response_are_written_together_and_immediately(rocketm
         writes = consume([b"a", b"b\nc\n"], output, "-c", "3")
 
     assert [b"a\nb\nc\n", b"late\n"] == writes
-
-
-def test_unbuffered_output_is_complete(consume):
-    writes = consume([b"\xff" * 1500], Output(), "--stored", is_buffered=False)
-
-    assert b"\xff" * 1500 + b"\n" == b"".join(writes)
-
-
-def test_unbuffered_json_is_complete(consume):
-    writes = consume(["é" * 1500, "last"], Output(), "--stored", "--json", is_buffered=False)
-
-    assert ["é" * 1500, "last"] == [json.loads(x)["body"] for x in b"".join(writes).splitlines()]
 
 
 def test_a_closed_output_is_refused_before_anything_is_acknowledged(rocketmq, dledger, monkeypatch):

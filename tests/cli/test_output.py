@@ -1,6 +1,9 @@
-"""Tests of how tables are displayed in a terminal."""
+"""Tests of how tables are displayed in a terminal, and of output that a signal interrupts."""
 
+import os
 import re
+import signal
+import subprocess
 import sys
 
 import pytest
@@ -36,3 +39,22 @@ def test_a_row_wider_than_the_terminal_wraps(
     plain = re.sub(r"\x1b\[[0-9;]*m", "", capsys.readouterr().out)
 
     assert shown == plain.splitlines()
+
+
+PRINTS_MORE_THAN_A_PIPE_HOLDS = """
+from dledger_py.cli.main import cli, main
+
+cli.main = lambda *_, **__: print("x" * 2_000_000)
+main([])
+"""
+
+
+def test_unbuffered_output_is_complete_after_the_command_was_suspended() -> None:
+    command = [sys.executable, "-u", "-c", PRINTS_MORE_THAN_A_PIPE_HOLDS]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, bufsize=0) as process:
+        first_byte = process.stdout.read(1)
+        process.send_signal(signal.SIGSTOP)
+        os.waitpid(process.pid, os.WUNTRACED)
+        process.send_signal(signal.SIGCONT)
+
+        assert len(first_byte + process.stdout.read()) == 2_000_001
