@@ -238,6 +238,9 @@ class _LineSender:
                     failures.append(error)
         if failures:
             click.echo(f"dledger: {self.sent_count} lines were sent before this error:", err=True)
+            if self.sent_count and isinstance(failures[0], ValueError):
+                # A usage error would tell a script that nothing has been sent.
+                raise click.ClickException(str(failures[0])) from failures[0]
             raise failures[0]
         return self.sent_count
 

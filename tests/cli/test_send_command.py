@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dledger_py.cli.main import cli
-from dledger_py.cli.terminal.exits import INTERRUPTED
+from dledger_py.cli.terminal.exits import FAILED, INTERRUPTED
 from dledger_py.client import Client, SendRefused
 
 ENDS_WHILE_IT_WAITS = """
@@ -100,7 +100,7 @@ def test_ordered_lines_are_sent_in_batches(send_lines, monkeypatch) -> None:
 def test_ordered_lines_are_sent_up_to_a_bad_one(send_lines) -> None:
     result, stored = send_lines(["1", "2", "x" * (5 << 20), "4", "5"])
 
-    assert ["1", "2"] == stored
+    assert (FAILED, ["1", "2"]) == (result.code, stored)
     assert "2 lines were sent before this error" in result.err
 
 
