@@ -232,7 +232,8 @@ async def test_of_two_simultaneous_rotations_one_wins(cluster, monkeypatch, lose
         await cluster.rotate(loser)
 
     assert before == cluster.keys(loser)
-    assert before.keys == (await cluster.rotate()).retired_keys
+    # The name server may have loaded the loser's keys. It keeps them until its next check.
+    assert before.keys == (await wait_until(cluster.rotate, retry_on=Refused)).retired_keys
     cluster.assert_agreement()
 
 

@@ -232,15 +232,18 @@ async def test_sends_avoid_a_broker_group_without_a_master():
         assert [frame.flag & ONE_WAY for frame in cluster.slave.requests_of(SEND)] in ([], [0])
 
 
-async def test_a_slave_serves_reads_but_receives_no_commits():
-    async with apache(has_master=False, timeout_s=0.5) as (cluster, mq):
+async def test_a_slave_serves_reads_but_receives_no_commits(monkeypatch):
+    async with apache(has_master=False) as (cluster, mq):
         cluster.slave.store.append("t", 0, b"x")
+        assert [message.body for message in (await mq.pull("t", 0, 0)).messages] == [b"x"]
+        monkeypatch.setattr(mq, "_timeout_s", 0.1)
+        # After a stall of the test process, the call's general timeout would replace the cause.
+        monkeypatch.setattr("dledger_py.client.deadlines.GRACE_S", TEST_TIMEOUT_S)
 
         with pytest.raises(Unreachable, match="has no master"):
             await mq.commit_offset("g", "t", 0, 1)
 
         assert not cluster.slave.requests_of(COMMIT)
-        assert [message.body for message in (await mq.pull("t", 0, 0)).messages] == [b"x"]
 
 
 async def test_release_4_delays_a_message_only_by_an_exact_level():

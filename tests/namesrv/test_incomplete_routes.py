@@ -18,6 +18,7 @@ from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import RegisterBroker
 from dledger_py.remoting.wire.frame import Frame
 from tests.namesrv.registrations import N0, N1, N2, registration
+from tests.polling import PATIENCE_S
 
 
 @pytest.fixture
@@ -101,7 +102,11 @@ async def test_only_java_clients_without_a_route_and_their_unused_connections_ar
                     assert 0 == await query(connection, "JAVA")
 
 
-async def test_only_an_empty_name_server_lets_a_go_client_time_out_and_only_once(server):
+async def test_only_an_empty_name_server_lets_a_go_client_time_out_and_only_once(
+    server, monkeypatch
+):
+    # A stall of the test process must not make the client close the connection as silent.
+    monkeypatch.setattr("dledger_py.client.transport.connection.SILENCE_TIMEOUT_S", PATIENCE_S)
     async with dial(server) as go:
         request = Frame(code=GetRoute.code, language="GO", fields={"topic": "Orders"})
         with pytest.raises(CallTimedOut):

@@ -18,7 +18,7 @@ from dledger_py.client.transport.retry import BackOff
 from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.frame import encode_response
 from tests.client.fake_broker import SEND
-from tests.polling import wait_until
+from tests.polling import PATIENCE_S, wait_until
 from tests.remoting.tls_clients import OTHER_CA, trusting
 from tests.runtime.certificates import CA
 
@@ -233,7 +233,9 @@ def test_the_route_is_looked_up_again_before_the_second_attempt(servers, failure
     assert lookups[1] < lookups[2]
 
 
-def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers):
+def test_a_silent_broker_leaves_the_outcome_unknown_on_both_paths(servers, monkeypatch):
+    # A stalled test process must not look like a blocked event loop.
+    monkeypatch.setattr("dledger_py.client.transport.loop_thread.BLOCKED_LOOP_S", PATIENCE_S)
     direct, general = (
         send_once(servers, [SILENCE], is_direct=is_direct, timeout_s=1.5)[0]
         for is_direct in (True, False)

@@ -21,7 +21,7 @@ from dledger_py.client import (
     sync,
 )
 from dledger_py.client import transactions as transactions_module
-from dledger_py.client.transport import retry
+from dledger_py.client.transport import connection, retry
 from dledger_py.client.transport.loop_thread import run_blocking
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_response
@@ -36,6 +36,7 @@ from tests.client.produce.fake_transactions import (
     ROLLBACK,
     TransactionBroker,
 )
+from tests.polling import PATIENCE_S
 from tests.transactional import TRANSACTIONAL
 
 HALF = "half"
@@ -134,7 +135,11 @@ async def test_an_uncertain_half_message_skips_the_block_and_is_rolled_back() ->
             broker.prepare(peer, frame)
 
         broker.cluster.broker.handlers[SEND] = swallow
-        with pytest.raises(SendUncertain):
+        # A stall of the test process must not make the client close the connection as silent.
+        with (
+            patch.object(connection, "SILENCE_TIMEOUT_S", PATIENCE_S),
+            pytest.raises(SendUncertain),
+        ):
             async with mq.transaction("t", b"pay"):
                 pytest.fail("there is no half message")
 
@@ -177,11 +182,11 @@ async def test_an_unconfirmed_commit_is_uncertain_and_is_repeated_on_check_back(
 @on_both_loops
 async def test_an_unconfirmed_commit_is_repeated_although_no_check_reaches_this_client() -> None:
     with patch.object(transactions_module, "REPEAT_INTERVAL_S", 0):
-        async with harness(timeout_s=0.2) as (broker, mq):
+        async with harness() as (broker, mq):
             broker.lost = 1
             with pytest.raises(CommitUncertain):
                 async with mq.transaction("t", b"pay"):
-                    pass
+                    mq._transactions._timeout_s = 0.2  # The half message may need longer.
 
             await broker.cluster.broker.wait_for(lambda: len(broker.ended) == 2)
             assert broker.ended == [(0, COMMIT, False)] * 2
