@@ -16,6 +16,7 @@ from attrs import frozen
 
 from chaos.load import Load, Say, under_load
 from chaos.nemesis.network import Network, open_network
+from chaos.nemesis.server import MODULES, keep_members_behind_proxies
 from chaos.recorder import Recorder
 from chaos.server_logs import unexpected_errors
 from chaos.verdict import Verdict, check_history
@@ -41,10 +42,12 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     **Raises** TimeoutError or NoLeader if the cluster does not recover.
     """
     recorder = Recorder()
+    keep_members_behind_proxies(directory)
     async with open_network() as network:
         cluster = LocalCluster(
             directory,
             nodes=plan.nodes,
+            modules=MODULES,
             dialled=network.dialled,
             settings={"ledger.election_timeout_ms": str(ELECTION_TIMEOUT_MS)},
         )

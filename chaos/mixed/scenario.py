@@ -29,7 +29,12 @@ from chaos.mixed.faults import Nemesis
 from chaos.mixed.situations import Situation
 from chaos.nemesis.bucket import BucketProxy, open_bucket_proxy
 from chaos.nemesis.network import Network, open_network
-from chaos.nemesis.server import MODULES, connect_clients_to_followers, set_release
+from chaos.nemesis.server import (
+    MODULES,
+    connect_clients_to_followers,
+    keep_members_behind_proxies,
+    set_release,
+)
 from chaos.recorder import Recorder
 from chaos.server_logs import entries, unexpected_errors
 from chaos.verdict import Verdict
@@ -97,6 +102,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     log_client_warnings(directory)
     for server in (NAMESRV, *node_names(plan.nodes)):
         set_release(directory, server, release.FOLDER)
+    keep_members_behind_proxies(directory)
     if Situation.FOLLOWERS in plan.situations:
         connect_clients_to_followers(directory)
     async with (

@@ -1,7 +1,8 @@
 """A proxy that injects network faults between the members of a local cluster.
 
+    keep_members_behind_proxies(directory)  # See `server`.
     async with open_network() as network:
-        async with LocalCluster(directory, dialled=network.dialled).running() as cluster:
+        async with LocalCluster(directory, modules=MODULES, dialled=network.dialled).running():
             network.cut_off("n0", ["n1", "n2"])
             network.heal()
 

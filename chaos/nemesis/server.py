@@ -1,10 +1,10 @@
-"""Runs a server with a wall clock that a scenario can set, and from a release that it can choose.
+"""Runs a server with the wall clock, the release and the connections that a scenario chooses.
 
     cluster = LocalCluster(directory, modules=MODULES)
     set_release(directory, "n0", folder)  # This takes effect at the next start.
     set_clock(directory, "n0", ahead_s=3600)  # This takes effect immediately.
 
-Both choices are files next to the server's configuration, so they survive a restart. A wrong clock
+The choices are files next to the server's configuration, so they survive a restart. A wrong clock
 affects `time.time` and `time.time_ns`, which is where a server reads the time. The timestamps in
 its log and the signatures of its S3 requests stay correct.
 
@@ -23,6 +23,7 @@ from typing import Any, Final
 MODULES: Final = {"namesrv": "chaos.nemesis.server", "broker": "chaos.nemesis.server"}
 OFFSET_BYTES: Final = 8  # The clock file holds one signed number of nanoseconds.
 FOLLOWERS_FILE: Final = "clients-connect-to-followers"
+PROXIES_FILE: Final = "members-connect-through-proxies"
 
 
 def set_release(directory: Path, server: str, folder: Path | None) -> None:
@@ -44,6 +45,16 @@ def connect_clients_to_followers(directory: Path) -> None:
     """Let the followers accept the connections at a stable address, from their next start on."""
     directory.mkdir(parents=True, exist_ok=True)
     (directory / FOLLOWERS_FILE).touch()
+
+
+def keep_members_behind_proxies(directory: Path) -> None:
+    """Let the members dial only the addresses in their settings, from their next start on.
+
+    After one failed attempt, a member would try the address that its peer reports. That connection
+    would bypass the proxies of a `Network`, and so all of its faults.
+    """
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / PROXIES_FILE).touch()
 
 
 def _map_clock(directory: Path, server: str) -> mmap.mmap:
@@ -74,6 +85,13 @@ def _accept_as_follower() -> None:
     listeners._accept = accept_unless_leading
 
 
+def _dial_only_configured_addresses() -> None:
+    members = import_module("dledger_py.ledger.membership.members").Members
+    addresses_of = members.addresses_of
+    # The address from the settings is the first one.
+    members.addresses_of = lambda self, name: addresses_of(self, name)[:1]
+
+
 def main() -> None:
     config = Path(sys.argv[sys.argv.index("--config") + 1])
     _replace_clock(config.parent, config.stem)
@@ -84,6 +102,8 @@ def main() -> None:
     role = "namesrv" if config.stem.startswith("namesrv") else "broker"
     if role == "broker" and (config.parent / FOLLOWERS_FILE).exists():
         _accept_as_follower()
+    if role == "broker" and (config.parent / PROXIES_FILE).exists():
+        _dial_only_configured_addresses()
     runpy.run_module(f"dledger_py.{role}", run_name="__main__", alter_sys=True)
 
 
