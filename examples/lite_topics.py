@@ -31,7 +31,7 @@ async def receive(gateway: str, messages: LiteConsumer) -> bytes:
 
 async def main(address: str) -> None:
     admin = Admin(address)
-    await admin.update_topic(PARENT, attributes="+message.type=LITE,+lite.topic.expiration=60")
+    await admin.update_topic(PARENT, lite=True, attributes="+lite.topic.expiration=60")
     attributes = f"+lite.bind.topic={PARENT},+lite.sub.model=Exclusive"
     await admin.update_consumer_group(GROUP, attributes=attributes)
 

@@ -41,7 +41,7 @@ async def handle(messages: PopConsumer, booked: dict[str, list[int]]) -> None:
 async def main(address: str) -> None:
     run = uuid.uuid4().hex[:6]
     booked: dict[str, list[int]] = {account: [] for account in ACCOUNTS}
-    await Admin(address).update_topic(TOPIC, read_queues=1, write_queues=1)
+    await Admin(address).update_topic(TOPIC, queues=1)
     async with connect(address) as mq:
         for payment in PAYMENTS:
             for account in ACCOUNTS:

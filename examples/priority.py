@@ -28,13 +28,7 @@ async def main(address: str) -> None:
     run = uuid.uuid4().hex[:6]
     admin = Admin(address)
     first_group, *_others = await admin.masters(None, None)
-    await admin.update_topic(
-        TOPIC,
-        broker_address=first_group,
-        read_queues=LEVELS,
-        write_queues=LEVELS,
-        attributes="+message.type=PRIORITY",
-    )
+    await admin.update_topic(TOPIC, broker_address=first_group, priority_levels=LEVELS)
     priorities = []
     async with connect(address) as mq:
         for number in range(BACKLOG):

@@ -29,6 +29,7 @@ from dledger_py.admin.consumers.subscriptions import (
     readers_at,
 )
 from dledger_py.admin.costs.check import require_harmless
+from dledger_py.admin.definitions.topic_shapes import topic_shape
 from dledger_py.admin.records import (
     GroupProgress,
     QueueLag,
@@ -168,6 +169,11 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
         *,
         cluster: str | None = None,
         broker_address: str | None = None,
+        queues: int | None = None,
+        fifo: bool = False,
+        lite: bool = False,
+        priority_levels: int | None = None,
+        lowest_priority: int | None = None,
         read_queues: int | None = None,
         write_queues: int | None = None,
         perm: int | None = None,
@@ -183,32 +189,45 @@ class BaseAdmin(SiteAdmin, QuotaAdmin, ChunkAdmin, SubscriptionAdmin):
 
         Unlike mqadmin, this method keeps the current value of any omitted setting. By default, a
         new topic is unordered and has 8 read queues, 8 write queues and permission 6 (read and
-        write). *attributes* has the form `+key=value,-key`.
+        write).
+
+        - *queues*: the number of queues in each broker group, both for reading and for writing.
+        - *fifo*, *lite*: whether to give the topic the type FIFO or LITE. False keeps its type.
+        - *priority_levels*: makes it a priority topic, with one queue for each level.
+        - *lowest_priority*: the number that tools show for the lowest of those levels.
+        - *read_queues*, *write_queues*: the two queue counts separately, as in mqadmin.
+        - *attributes*: the attributes to set or remove, as `+key=value,-key`.
 
         A simultaneous change of other settings is kept, and one of the same setting makes the call
         fail. *based_on* has the settings by address, if the caller has already read them.
 
-        **Raises** NeedsForce if the change would delete, strand or reorder messages, unless *force*
-        is true.
+        **Raises** ValueError if two arguments change the same setting, and NeedsForce if the change
+        would delete, strand or reorder messages, unless *force* is true.
         """
+        shape = topic_shape(
+            queues=queues,
+            fifo=fifo,
+            lite=lite,
+            priority_levels=priority_levels,
+            lowest_priority=lowest_priority,
+            read_queues=read_queues,
+            write_queues=write_queues,
+            attributes=attributes,
+        )
+        counts = {"read_queue_nums": shape.read_queues, "write_queue_nums": shape.write_queues}
         addresses = await self.masters(cluster, broker_address)
         configs = await map_concurrently(addresses, lambda at: self.topic_config(at, topic))
         current = dict(zip(addresses, configs, strict=True))
         if based_on is not None:
             current = {address: based_on.get(address) for address in addresses}
         if not force:
-            queues = {"read_queue_nums": read_queues, "write_queue_nums": write_queues}
-            await self._check_update(topic, current, attributes, **queues, perm=perm)
+            await self._check_update(topic, current, shape.attributes, **counts, perm=perm)
 
         async def change(address: str) -> None:
             config = with_settings(
-                current[address] or new_topic_config(topic),
-                read_queue_nums=read_queues,
-                write_queue_nums=write_queues,
-                perm=perm,
-                order=order,
+                current[address] or new_topic_config(topic), **counts, perm=perm, order=order
             )
-            request, base = topic_request(config, attributes), encode_base(current[address])
+            request, base = topic_request(config, shape.attributes), encode_base(current[address])
             await ask(self, address, evolve(request, default_topic="TBW102", ledger_base=base))
 
         # A group that has deleted the topic must be able to refuse before an update elsewhere

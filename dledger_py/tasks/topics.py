@@ -69,8 +69,8 @@ class TaskTopics:
         except AccessDenied as error:
             raise UnsuitableTopic(
                 f"topic {topic!r} has {count} queues, but tasks need one for each priority; run "
-                f"`dledger admin updateTopic -t {topic} -r {levels} -w {levels} "
-                f"-a +message.type=PRIORITY,+priority.lowest={priorities.start}`"
+                f"`dledger admin updateTopic -t {topic} --priority-levels {levels} "
+                f"--lowest-priority {priorities.start}`"
             ) from error
 
     async def declare_early(self, topics: Iterable[str]) -> None:

@@ -34,6 +34,69 @@ def test_a_misspelt_topic_is_reported_as_new_and_the_similar_topic_is_named(run)
     assert "2h" in run("admin topicRetention -t Ordres").out
 
 
+PRIORITY = {"message.type": "PRIORITY"}
+
+
+@pytest.mark.parametrize(
+    "arguments, queues, attributes",
+    [
+        ({"queues": 2}, 2, {}),
+        ({"fifo": True, "queues": 5}, 5, {"message.type": "FIFO"}),
+        ({"priority_levels": 3}, 3, PRIORITY),
+        ({"priority_levels": 3, "lowest_priority": -1}, 3, PRIORITY | {"priority.lowest": "-1"}),
+        (
+            {"lite": True, "attributes": "+lite.topic.expiration=60"},
+            8,
+            {"message.type": "LITE", "lite.topic.expiration": "60"},
+        ),
+    ],
+)
+def test_plain_options_create_the_same_topic_with_the_command_and_with_admin(
+    run, cluster, arguments, queues, attributes
+):
+    admin, topic = Admin(cluster.address, 30), "-".join(arguments)
+    options = " ".join(
+        "--" + name.replace("_", "-") + ("" if value is True else f" {value}")
+        for name, value in arguments.items()
+    )
+
+    run(f"admin updateTopic -t command-{topic} {options}")
+    (broker,) = trio.run(partial(admin.update_topic, f"method-{topic}", **arguments))
+
+    for name in (f"command-{topic}", f"method-{topic}"):
+        config = trio.run(admin.topic_config, broker, name)
+        assert (queues, queues) == (config.read_queue_nums, config.write_queue_nums)
+        assert attributes == config.attributes
+
+
+@pytest.mark.parametrize(
+    "options, refusal",
+    [
+        ("--fifo --priority-levels 3", "--fifo and --priority-levels cannot be used together"),
+        ("--fifo --lite", "--fifo and --lite cannot be used together, because both set the topic"),
+        ("--queues 4 --priority-levels 3", "because both set the number of queues"),
+        ("--queues 4 -r 4", "--queues and -r cannot"),
+        ("--priority-levels 3 -w 4", "--priority-levels and -w cannot"),
+        ("--fifo -a -message.type", "--fifo and the attribute message.type cannot"),
+        ("--lowest-priority 0", "--lowest-priority requires --priority-levels"),
+    ],
+)
+def test_contradictory_topic_options_are_refused(run, options, refusal):
+    assert refusal in run(f"admin updateTopic -t Never {options}", code=2).err
+
+
+@pytest.mark.parametrize(
+    "arguments, refusal",
+    [
+        ({"queues": 4, "read_queues": 4}, "queues and read_queues cannot be used together"),
+        ({"priority_levels": 0}, "priority_levels must be an integer from 1 to 65536, got 0"),
+    ],
+)
+def test_admin_refuses_contradictory_topic_arguments(cluster, arguments, refusal):
+    with pytest.raises(ValueError, match=refusal):
+        trio.run(partial(Admin(cluster.address, 30).update_topic, "Never", **arguments))
+
+
 def test_a_consumer_groups_settings_are_printed_as_they_were_understood(run):
     run("admin updateSubGroup -g payments")
     options = "-r 5k -p '10s, 1m' --attributes +quota.bytes.per.second=10MB"

@@ -21,6 +21,7 @@ from dledger_py.admin.consumers.unread_queues import UnreadQueues, unread_queues
 from dledger_py.admin.costs import plans
 from dledger_py.admin.costs.check import Consequence
 from dledger_py.admin.definitions import definitions
+from dledger_py.admin.definitions.topic_shapes import topic_shape
 from dledger_py.admin.definitions.units import (
     describe_attributes,
     format_retention,
@@ -64,6 +65,9 @@ from dledger_py.values.sizes import format_size
 
 QUEUES: Final = Integer(0, 65_536)
 """The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
+
+PRIORITIES: Final = Integer(-1_000_000, 1_000_000)
+"""The values that a broker accepts for the attribute `priority.lowest`."""
 
 
 @frozen(kw_only=True)
@@ -190,18 +194,37 @@ def _stored(name: str, column: str, attribute: str) -> Field:
 @target_options
 @TOPIC
 @click.option(
+    "--queues",
+    type=Integer(1, 65_536),
+    help="Number of queues in each broker group. A new topic has 8 by default.",
+)
+@click.option(
+    "--fifo", is_flag=True, help="Make it a FIFO topic, which keeps each message group in order."
+)
+@click.option(
+    "--priority-levels",
+    type=Integer(1, 65_536),
+    help="Make it a priority topic with this number of levels. Each level is one queue.",
+)
+@click.option(
+    "--lowest-priority",
+    type=PRIORITIES,
+    help="With --priority-levels, the number that tools show for the lowest level instead of 0.",
+)
+@click.option("--lite", is_flag=True, help="Make it a parent topic for lite topics.")
+@click.option(
     "-r",
     "--readQueueNums",
     "read",
     type=QUEUES,
-    help="Number of read queues. A new topic has 8 by default.",
+    help="Number of read queues only, as in mqadmin. --queues sets both numbers.",
 )
 @click.option(
     "-w",
     "--writeQueueNums",
     "write",
     type=QUEUES,
-    help="Number of write queues. A new topic has 8 by default.",
+    help="Number of write queues only, as in mqadmin.",
 )
 @click.option(
     "-p",
@@ -237,10 +260,16 @@ def update_topic(
 ) -> None:
     """Create or update a topic.
 
+    \b
+    dledger admin updateTopic -t Orders --queues 8
+    dledger admin updateTopic -t Payments --fifo
+    dledger admin updateTopic -t Jobs --priority-levels 3
+
     Unlike in mqadmin, settings that you do not specify keep their current values. The command asks
     for confirmation if the change would delete, strand or reorder messages, or if the name of a
     new topic looks like a misspelling of another one.
     """
+    settings = _in_rocketmq_terms(settings)
     perm = None if settings["perm"] is None else int(settings["perm"])
     queues = {"read_queues": settings["read"], "write_queues": settings["write"]}
 
@@ -309,6 +338,25 @@ def update_topic(
         print_json({"topic": topic} | document | created | {"changes": changes})
     else:
         _report_update(topic, update, changes, dry_run=dry_run)
+
+
+def _in_rocketmq_terms(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings with the queue counts and attributes that the plain options stand for."""
+    short_options = {"read_queues": "-r", "write_queues": "-w"}
+    with usage_errors():
+        shape = topic_shape(
+            queues=settings["queues"],
+            fifo=settings["fifo"],
+            lite=settings["lite"],
+            priority_levels=settings["priority_levels"],
+            lowest_priority=settings["lowest_priority"],
+            read_queues=settings["read"],
+            write_queues=settings["write"],
+            attributes=settings["attributes"],
+            spell=lambda name: short_options.get(name, "--" + name.replace("_", "-")),
+        )
+    counts = {"read": shape.read_queues, "write": shape.write_queues}
+    return settings | counts | {"attributes": shape.attributes}
 
 
 def _report_update(topic: str, update: TopicUpdate, changes: list[str], *, dry_run: bool) -> None:

@@ -89,8 +89,8 @@ def declare_priorities(client: Client, topic: str, levels: int) -> None:
     except AccessDenied as error:
         raise ChannelError(
             f"cannot give topic {topic!r} {levels} priority levels: {error}. Allow Get and Create"
-            f" on the topic, or run: dledger admin updateTopic -t '{topic}' -r {levels} -w {levels}"
-            " -a +message.type=PRIORITY"
+            f" on the topic, or run: dledger admin updateTopic -t '{topic}'"
+            f" --priority-levels {levels}"
         ) from error
     keep_priority_topic(client, topic, range(levels))
 

@@ -358,7 +358,7 @@ def test_a_conversion_that_is_denied_is_explained(jobs, rocketmq, monkeypatch):
 
     rocketmq.create_topic("tasks-default")
     monkeypatch.setattr(topic_creation, "_create_on", deny)
-    with pytest.raises(ImproperlyConfigured, match="updateTopic -t tasks-default -r 201 -w 201"):
+    with pytest.raises(ImproperlyConfigured, match="-t tasks-default --priority-levels 201"):
         jobs.record.enqueue(1)
 
 
