@@ -1,6 +1,5 @@
 """The `dledger consume` command, which prints a topic's messages as they arrive."""
 
-import json
 import os
 import sys
 from collections.abc import Sequence
@@ -25,6 +24,7 @@ from dledger_py.client import Client, ClientError, Message, Sql
 from dledger_py.client.arguments import From
 from dledger_py.client.messages import as_datetime
 from dledger_py.client.subscriptions import Selection
+from dledger_py.values.json_output import json_text
 
 _TAIL_STARTS = {"first": datetime.fromtimestamp(0, UTC), "last": None}
 _OUTPUT = "standard output"
@@ -187,9 +187,7 @@ def _write(messages: Sequence[Message], *, verbose: bool, as_json: bool) -> None
 
 
 def _as_json(messages: Sequence[Message]) -> list[bytes]:
-    documents = map(message_as_json, messages)
-    lines = map(partial(json.dumps, ensure_ascii=False), documents)
-    return [line.encode("utf-8", "backslashreplace") for line in lines]
+    return [json_text(message_as_json(message)).encode() for message in messages]
 
 
 def _as_bodies(messages: Sequence[Message], *, verbose: bool) -> list[bytes]:

@@ -23,6 +23,7 @@ from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.topics import TopicConfig
 from dledger_py.values.durations import parse_duration
+from dledger_py.values.json_output import json_text
 
 Settings = Mapping[str, Any]
 """The settings of a topic or a consumer group, keyed by their JSON names."""
@@ -134,7 +135,7 @@ class Definitions:
             tables[USER.table_key] = dict(sorted(self.users.items()))
         if self.missing_groups:
             tables = {MISSING_KEY: self.missing_groups, **tables}
-        return json.dumps(tables, indent=2, ensure_ascii=False) + "\n"
+        return json_text(tables, indent=2) + "\n"
 
 
 def from_text(text: str) -> Definitions:

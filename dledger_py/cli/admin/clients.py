@@ -1,6 +1,5 @@
 """The `dledger admin` commands that show connected consumers and producers."""
 
-import json
 from typing import Any
 
 import click
@@ -17,6 +16,7 @@ from dledger_py.cli.admin.command_group import (
 from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
+from dledger_py.values.json_output import json_text
 
 
 @admin.command("consumerConnection")
@@ -85,7 +85,7 @@ def consumer_status(as_json: bool, group: str, client_id: str | None, stacks: bo
         return
     for reporter_id, state in consumer_states.items():
         say(reporter_id, style="bold")
-        print(state if isinstance(state, str) else json.dumps(state, indent=2))
+        print(state if isinstance(state, str) else json_text(state, indent=2))
 
 
 @admin.command("producerConnection")

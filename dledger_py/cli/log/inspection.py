@@ -5,7 +5,6 @@ See also: `dledger_py.backup.inspection` reads the directory, and `backups` copi
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Iterator
@@ -35,6 +34,7 @@ from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.terminal.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import hint, print_json, print_table, say
 from dledger_py.cli.terminal.progress import progress_reporter
+from dledger_py.values.json_output import json_text
 from dledger_py.values.quantities import SIZE
 
 if TYPE_CHECKING:
@@ -325,7 +325,7 @@ def _print_entries(entries: Iterator[DumpedEntry], limit: int, *, as_json: bool)
         }
         if as_json:
             payload = {"payloadHex": entry.preview.hex(), "payloadText": _text(entry.preview)}
-            print(json.dumps(fields | payload))
+            print(json_text(fields | payload))
         else:
             print(_TABLE.format(*fields.values(), _preview(entry)).rstrip())
     return None

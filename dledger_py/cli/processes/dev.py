@@ -18,6 +18,7 @@ from dledger_py.cli.options.declarations import json_option
 from dledger_py.cli.options.quantities import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, UNREACHABLE, fail
 from dledger_py.cli.terminal.output import program
+from dledger_py.values.json_output import json_text
 
 PORT: Final[dict[str, Any]] = {"type": click.IntRange(0, 65_535), "metavar": "PORT"}
 
@@ -148,7 +149,7 @@ def advance(duration: float, patience: float, control: str, as_json: bool) -> No
     due are visible to consumers.
     """
     clock = _post(control, "/advance", {"seconds": duration, "patience_s": patience})
-    print(json.dumps(clock) if as_json else _describe(clock))
+    print(json_text(clock) if as_json else _describe(clock))
 
 
 @dev.command()
@@ -162,7 +163,7 @@ def reset(everything: bool, control: str, as_json: bool) -> None:
     """
     clock = _post(control, "/reset", {"all": everything})
     deleted = "messages, topics and consumer groups" if everything else "messages and offsets"
-    print(json.dumps(clock) if as_json else f"Deleted all {deleted}. {_describe(clock)}")
+    print(json_text(clock) if as_json else f"Deleted all {deleted}. {_describe(clock)}")
 
 
 def _describe(clock: dict[str, Any]) -> str:

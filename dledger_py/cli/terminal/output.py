@@ -3,7 +3,6 @@
 Table cells are text and are never truncated. Numeric columns are right-aligned.
 """
 
-import json
 import os
 import shutil
 import sys
@@ -12,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from attrs import frozen
+
+from dledger_py.values.json_output import json_text
 
 GAP = "  "
 """The separator between two columns."""
@@ -104,7 +105,7 @@ def hint_at_empty_levels(count: int) -> None:
 
 
 def print_json(document: Any) -> None:
-    print(json.dumps(document, indent=2, ensure_ascii=False))
+    print(json_text(document, indent=2))
 
 
 def printable(text: str) -> str:
