@@ -63,8 +63,7 @@ class Authority:
     @cached_property
     def identifier(self) -> str:
         """The public key, as it appears after `ca=` in a URL."""
-        point = self._key.public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
-        return urlsafe_b64encode(point).decode()
+        return _identifier(self._key.public_key())
 
     @cached_property
     def certificate(self) -> str:
@@ -113,6 +112,27 @@ def trust_anchor(identifier: str) -> str:
     """
     public_key = ec.EllipticCurvePublicKey.from_encoded_point(_CURVE, urlsafe_b64decode(identifier))
     return _ca_certificate(public_key, signer=ec.generate_private_key(_CURVE))
+
+
+def identifiers_in(pem: bytes) -> tuple[str, ...]:
+    """Return the identifiers of the CAs in a PEM file, or () unless all are CAs of this module.
+
+    `trust_anchor` rebuilds a CA's name from its key, so no identifier can stand for another CA.
+
+    **Raises** ValueError if the file has no valid certificates.
+    """
+    identifiers = []
+    for certificate in x509.load_pem_x509_certificates(pem):
+        key = certificate.public_key()
+        if not isinstance(key, ec.EllipticCurvePublicKey) or certificate.subject != _ca_name(key):
+            return ()
+        identifiers.append(_identifier(key))
+    return tuple(dict.fromkeys(identifiers))
+
+
+def _identifier(public_key: ec.EllipticCurvePublicKey) -> str:
+    point = public_key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    return urlsafe_b64encode(point).decode()
 
 
 def _ca_certificate(

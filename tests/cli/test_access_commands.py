@@ -14,6 +14,7 @@ from anyio.from_thread import start_blocking_portal
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.requests.all_groups import GroupEndpoint
+from dledger_py.authority import Authority
 from dledger_py.client import Unreachable, connect
 from dledger_py.client.shared import SharedClient
 from dledger_py.cluster.local import LocalCluster
@@ -218,3 +219,18 @@ async def test_pub_and_sub_suffice_for_transactions_ordering_pop_and_replies(clu
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(producer.request, "t", b"?")
                 await (await anext(messages)).reply(b"!")
+
+
+def test_a_url_names_the_clusters_ca_that_was_given_as_a_file(dledger, cluster, tmp_path):
+    authorities = [Authority("old"), Authority("new")]
+    (tmp_path / "own").write_text("".join(authority.certificate for authority in authorities))
+
+    def settings(ca_file):
+        options = ("-n", cluster.namesrv_address, "--tls-ca", str(ca_file), "--json")
+        ended = dledger("access", "client-settings", "shop", *options)
+        return ClusterUrl.parse(json.loads(ended.out)["settings"]).authorities, ended.err
+
+    assert (tuple(ca.identifier for ca in authorities), "") == settings(tmp_path / "own")
+    identifiers, note = settings(cluster.settings["tls.ca"])
+    assert () == identifiers
+    assert "set DLEDGER_TLS_CA to its path" in note

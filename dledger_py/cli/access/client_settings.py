@@ -1,7 +1,10 @@
 """Prints what a client needs to connect: a URL, or the settings of one of Apache's clients."""
 
 import json
+import os
 from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import click
@@ -9,11 +12,18 @@ from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.cli.access.command_group import AccessTarget, access, with_target
-from dledger_py.cli.options.connection import run_requests, selected_cluster, selected_key_file
+from dledger_py.cli.options.connection import (
+    run_requests,
+    security_options,
+    selected_cluster,
+    selected_key_file,
+)
 from dledger_py.cli.options.declarations import JSON
 from dledger_py.cli.terminal.exits import fail
-from dledger_py.cli.terminal.output import print_result
+from dledger_py.cli.terminal.output import hint, print_result
 from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.tls import SYSTEM
+from dledger_py.readers.environment import CA_VARIABLE
 from dledger_py.runtime.addresses import is_ip
 from dledger_py.values.cluster_urls import ClusterUrl
 
@@ -52,12 +62,31 @@ class ClientSettings:
 def read_client_settings(target: AccessTarget, client: str | None) -> ClientSettings:
     """Look up the addresses that this kind of client needs."""
     cluster = selected_cluster(target.key_file)
+    if client is None and cluster.tls and not cluster.authorities:
+        cluster = evolve(cluster, authorities=_authorities_of_ca_file())
     addresses: Iterable[str] = cluster.name_servers
     if client == "grpc":
         addresses = run_requests(_grpc_endpoints, target)
     if client == "go":
         addresses = map(_as_go_accepts, addresses)
     return ClientSettings(client, cluster, ";".join(addresses))
+
+
+def _authorities_of_ca_file() -> tuple[str, ...]:
+    """Return the `ca=` that replaces the command's CA file, or explain that clients need it."""
+    from dledger_py.authority import identifiers_in
+
+    path = security_options()["tls"] or os.environ.get(CA_VARIABLE)
+    if not path or path == SYSTEM:
+        return ()
+    with suppress(ValueError):  # OpenSSL has accepted the file, but reads more formats.
+        if identifiers := identifiers_in(Path(path).read_bytes()):
+            return identifiers
+    hint(
+        f"the URL has no ca=, which can only name a CA that dledger created; give clients a copy "
+        f"of {path} and set {CA_VARIABLE} to its path"
+    )
+    return ()
 
 
 @access.command("client-settings")
