@@ -1,16 +1,21 @@
 """The entry point of the `dledger` command."""
 
+import errno
+import os
 import sys
 from collections.abc import Sequence
 from io import RawIOBase, StringIO
+from typing import Final, NoReturn
 
 import click
 
 from dledger_py import __version__
 from dledger_py.cli.commands import TopGroup
-from dledger_py.cli.terminal.exits import DONE, INTERRUPTED, describe, fail
+from dledger_py.cli.terminal.exits import DONE, FAILED, INTERRUPTED, describe, fail
 from dledger_py.readers.text_files import write_utf8
 from dledger_py.values.cluster_urls import hide_secrets
+
+_OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @click.group(
@@ -29,6 +34,19 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command and exit with one of the codes in the `exits` module."""
     write_utf8()
     _buffer_output()
+    try:
+        _run(arguments)
+    except SystemExit as end:
+        _flush_output(end.code if isinstance(end.code, int) and end.code else FAILED)
+        raise
+    except (OSError, ExceptionGroup) as errors:
+        _flush_output(FAILED)
+        if (error := _lack_of_space(errors)) is None:
+            raise
+        fail(f"cannot write the output: {error.strerror}")  # It was too large for the buffer.
+
+
+def _run(arguments: Sequence[str] | None) -> NoReturn:
     try:
         code = cli.main(arguments, prog_name="dledger", standalone_mode=False)
     except click.ClickException as error:
@@ -54,6 +72,27 @@ def main(arguments: Sequence[str] | None = None) -> None:
     sys.exit(code if isinstance(code, int) else DONE)
 
 
+def _flush_output(failure_code: int) -> None:
+    """Write what is left in the buffer of standard output, and exit if that fails."""
+    if sys.stdout is None or sys.stdout.closed:
+        return
+    try:
+        sys.stdout.flush()
+    except OSError as error:
+        # Python would try to write the rest again when it exits.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        if isinstance(error, BrokenPipeError):  # A reader may close the pipe, as `head` does.
+            sys.exit(failure_code)
+        fail(f"cannot write the output: {error.strerror}", failure_code)
+
+
+def _lack_of_space(error: BaseException) -> OSError | None:
+    """Return the error of a write that found no space, which a nursery may have wrapped."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error if isinstance(error, OSError) and error.errno in _OUT_OF_SPACE else None
+
+
 def _buffer_output() -> None:
     """Give standard output a line buffer if `PYTHONUNBUFFERED` has left it without a buffer.
 
@@ -62,5 +101,10 @@ def _buffer_output() -> None:
     stream = sys.__stdout__
     if stream is not None and stream is sys.stdout and isinstance(stream.buffer, RawIOBase):
         sys.stdout = open(  # noqa: SIM115
-            stream.fileno(), "w", 1, stream.encoding, stream.errors, closefd=False
+            stream.fileno(),
+            mode="w",
+            buffering=1,
+            encoding=stream.encoding,
+            errors=stream.errors,
+            closefd=False,
         )

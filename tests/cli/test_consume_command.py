@@ -3,6 +3,7 @@
 import io
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -96,7 +97,7 @@ def test_a_terminal_receives_no_control_characters(consume):
 
 def test_a_message_that_could_not_be_written_is_not_acknowledged(consume, tmp_path):
     def fill_the_disk():
-        if output.writes:
+        if output.writes and Path(f"/dev/fd/{output.fileno()}").is_file():  # Not yet /dev/null
             raise OSError(28, "No space left on device")
 
     output = Output(on_write=fill_the_disk)

@@ -1,5 +1,6 @@
-"""Tests of how tables are displayed in a terminal, and of output that a signal interrupts."""
+"""Tests of how tables and JSON are displayed, and of output that is interrupted or fails."""
 
+import json
 import os
 import re
 import signal
@@ -8,7 +9,7 @@ import sys
 
 import pytest
 
-from dledger_py.cli.terminal.output import print_table
+from dledger_py.cli.terminal.output import print_json, print_table
 
 WIDE = [
     "Name      Address         Role  Term",
@@ -41,6 +42,18 @@ def test_a_row_wider_than_the_terminal_wraps(
     assert shown == plain.splitlines()
 
 
+def test_json_escapes_what_tables_replace_and_decodes_to_the_same_text(capsys):
+    unsafe = "\x1b\x7f\x85\x9b\xa0\u200b\u2028\u202e\u2066\udc80\U000e0001\n"
+    document = {f"key{unsafe}": [f"é中{unsafe}🙂\\"]}
+
+    print_json(document)
+
+    printed = capsys.readouterr().out
+    assert document == json.loads(printed)
+    assert printed.replace("\n", "").isprintable()
+    assert '"é中\\u001b\\u007f' in printed
+
+
 PRINTS_MORE_THAN_A_PIPE_HOLDS = """
 from dledger_py.cli.main import cli, main
 
@@ -58,3 +71,22 @@ def test_unbuffered_output_is_complete_after_the_command_was_suspended() -> None
         process.send_signal(signal.SIGCONT)
 
         assert len(first_byte + process.stdout.read()) == 2_000_001
+
+
+PRINTS = """
+from dledger_py.cli.main import cli, main
+
+cli.main = lambda *_, **__: print("x" * {size}, flush={flush})
+main([])
+"""
+
+
+@pytest.mark.parametrize("size, flush", [(10, False), (10, True), (2_000_000, False)])
+def test_output_to_a_full_disk_fails_with_one_line(monkeypatch, size, flush):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    command = [sys.executable, "-c", PRINTS.format(size=size, flush=flush)]
+    with open("/dev/full", "wb") as full:
+        ended = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
+
+    assert "dledger: cannot write the output: No space left on device\n" == ended.stderr
+    assert 1 == ended.returncode
