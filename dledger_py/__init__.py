@@ -1,7 +1,8 @@
-"""dledger-py: a message broker that speaks RocketMQ's protocols and replicates its log with Raft.
+"""A message broker and job queue that replicates its log with Raft and speaks RocketMQ's protocols.
 
-Applications use `dledger_py.client`, and operators use the `dledger` command. This module imports
-nothing, because `import dledger_py.client` must not load Raft or any server code.
+Applications use `dledger_py.tasks` for background jobs, and `dledger_py.worker` and
+`dledger_py.client` for messages. Operators use the `dledger` command. This module imports nothing,
+because `import dledger_py.client` must not load Raft or any server code.
 
 This is the only installed package, because a top-level `broker` would conflict with a package on
 PyPI and with users' modules. Symbolic links make `broker/` and `namesrv/` part of it, because

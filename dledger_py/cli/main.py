@@ -23,10 +23,11 @@ _OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 )
 @click.version_option(__version__, prog_name="dledger")
 def cli() -> None:
-    """A message broker that speaks RocketMQ's protocols and replicates its log with Raft.
+    """A message broker and job queue that replicates its log with Raft and speaks RocketMQ's
+    protocols.
 
     Run `dledger dev` to start a development broker, or `dledger cluster up` to start three brokers
-    in separate processes.
+    in separate processes. `dledger worker shop:app` runs the tasks that shop.py defines.
     """
 
 

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: dledger
-description: A message broker that speaks RocketMQ's protocols and replicates its log with Raft
+description: A message broker and job queue that replicates its log with Raft and speaks RocketMQ's protocols
 type: application
 version: 0.12.0-dev0
 appVersion: 0.12.0.dev0
