@@ -49,6 +49,7 @@ class _Progress:
 @click.option(
     "-w",
     "--writeQueueNums",
+    "--queues",
     "queues",
     type=click.IntRange(1, 65_536),
     help="The new number of queues in each broker group of the list.",
