@@ -111,7 +111,7 @@ class Broker:
             chores("group", *group, parts.preferred_leader),
             chores("standby site", *standby),
             chores("timed messages", *timed),
-            chores("consumers", *consumers, parts.subscription_reports),
+            chores("consumers", *consumers, parts.retry_canceller, parts.subscription_reports),
             chores("upkeep", parts.housekeeping, parts.key_watch, parts.event_checks),
             Child("server", lambda: listener),
             Child("registrar", lambda: context.registrar),

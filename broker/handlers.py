@@ -25,6 +25,7 @@ from dledger_py.broker.admin.queue_statistics import QueueStatisticsHandler
 from dledger_py.broker.admin.quotas import QuotaHandler
 from dledger_py.broker.admin.relays import RelayHandler
 from dledger_py.broker.admin.replication import ReplicationStatusHandler
+from dledger_py.broker.admin.reset_preview import ResetPreviewHandler
 from dledger_py.broker.admin.resets import ResetHandler
 from dledger_py.broker.admin.resizes import ResizeHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
@@ -127,7 +128,8 @@ def request_handlers(
                 UnfinishedWorkHandler(broker, counter),
                 ResizeHandler(broker, counter),
                 JobListHandler(broker, counter),
-                ResetHandler(broker),
+                ResetHandler(broker, parts.retry_canceller),
+                ResetPreviewHandler(broker, counter),
                 JobActionHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),

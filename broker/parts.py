@@ -26,6 +26,7 @@ from dledger_py.broker.consume.stranded_retries import StrandedRetries
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.housekeeping import Housekeeping
+from dledger_py.broker.jobs.replayed_retries import RetryCanceller
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.settings_survey import SettingsSurvey
@@ -68,6 +69,9 @@ class Parts:
             peer_credentials,
         )
         self.event_checks = Chore("event checks", partial(EventChecks, context, self.monitor))
+        self.retry_canceller = Chore(
+            "replayed retries", partial(RetryCanceller, self.monitor.counter)
+        )
         self._make_storage_parts(components)
         self._make_peer_parts()
         self._make_client_parts()

@@ -8,7 +8,7 @@ pause, seek and commit.
 
 A purge is a reset to the end of a topic that also drops the group's retries. A request to reset
 all queues to their end is a purge too, except that it keeps the retries of pull consumers, as in
-RocketMQ.
+RocketMQ. Any other reset is followed by `jobs.replayed_retries`.
 
 Only the leader handles these requests, using its own consume queues. It searches a few queues at a
 time, so that a topic with thousands of queues does not delay other requests.
@@ -24,7 +24,9 @@ from typing import Any, Final
 from attrs import define, field
 
 from dledger_py.access.permissions import PUB, UPDATE, on_topic
+from dledger_py.actors import Chore
 from dledger_py.broker.admin.lite_topics import checked_lite_name
+from dledger_py.broker.admin.reset_plans import lite_move, plan_search, reset_command
 from dledger_py.broker.admin.whole_group import relay_to_leader
 from dledger_py.broker.consume.skipped_history import skip_history
 from dledger_py.broker.context import BrokerContext
@@ -35,16 +37,15 @@ from dledger_py.broker.errors import (
     NoLeader,
     NotOnline,
 )
-from dledger_py.broker.message_states.lite_progress import offset_in, offset_sums
+from dledger_py.broker.jobs.replayed_retries import RetryCanceller
+from dledger_py.broker.message_states.lite_progress import offset_sums
 from dledger_py.broker.original_topics import is_retry_topic_of
 from dledger_py.broker.request_checks import (
     check_has_queue_offsets,
     check_not_unsubscribed,
     known_group,
-    known_queue,
     known_topic,
 )
-from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.commands.jobs import PurgeMessages
 from dledger_py.broker.state.commands.lite import ResetLiteOffsets
@@ -120,6 +121,7 @@ class ResetHandler:
     """
 
     broker: BrokerContext
+    canceller: Chore[RetryCanceller]
 
     @handles(ResetOffsets)
     def reset(self, request: ResetOffsets, context: RequestContext) -> DeferredResponse[Any]:
@@ -138,15 +140,10 @@ class ResetHandler:
             return self._reset_lite_group(request, context)
         if not broker.config.server_side_reset:
             return self._reset_clients(request, topic, context)
-        if request.queue_id >= 0:
-            known_queue(broker.state, request.topic, request.queue_id)
-            queue_ids: Iterable[int] = (request.queue_id,)
-        else:
-            queue_ids = range(topic.read_queues)  # A resize may have left none in this group.
-        search = _Search(request, context.deferred(), [*queue_ids], self._propose_reset)
-        if request.queue_id >= 0 and request.offset is not None and request.offset != -1:
-            search.offsets[request.queue_id] = self._checked_offset(request, request.offset)
-            search.remaining.clear()
+        offsets, remaining = plan_search(broker, request)
+        search = _Search(
+            request, context.deferred(), remaining, self._propose_reset, offsets=offsets
+        )
         self._continue_search(search)
         return search.deferred
 
@@ -216,7 +213,7 @@ class ResetHandler:
                 # The copy has not started yet, so the client can safely retry.
                 deferred.refuse(NoLeader())
                 return
-            copies = tuple(self._copied_commits(request))
+            copies = tuple(copied_commits(broker, request))
             try:
                 for topic in dict.fromkeys(topic for _group, topic, _queue, _offset in copies):
                     if not is_retry_topic_of(topic, request.src_group):
@@ -254,17 +251,6 @@ class ResetHandler:
         search = _Search(request, context.deferred(), [0], reset, in_lite_index=True)
         self._continue_search(search)
         return search.deferred
-
-    def _checked_offset(self, request: ResetOffsets, offset: int) -> int:
-        """Return the target of a reset. **Raises** Refused if it is outside the queue.
-
-        RocketMQ also accepts the offset after the end. It is treated as the end, because it would
-        otherwise skip the next message.
-        """
-        first, end = self.broker.queues.bounds(request.topic, request.queue_id)
-        if not first <= offset <= end + 1:
-            raise Refused(f"Target offset {offset} not in consume queue range [{first}-{end}]")
-        return min(offset, end)
 
     def _continue_search(self, search: _Search) -> None:
         """Search the next few queues, then either finish or yield to other requests."""
@@ -326,21 +312,16 @@ class ResetHandler:
         )
 
     def _propose_reset(self, search: _Search) -> None:
-        request, deferred = search.request, search.deferred
-        now_ms, group, topic = self.broker.now_ms(), request.group, request.topic
-        command: Command = commands.ResetOffsets(
-            stamped_ms=now_ms,
-            group=group,
-            topic=topic,
-            queues=tuple(sorted(search.offsets.items())),
-        )
-        if request.timestamp < 0 and request.queue_id < 0 and not is_retry_topic(topic):
-            command = PurgeMessages(
-                stamped_ms=now_ms, group=group, topic=topic, pull_retries=False, scheduled=False
-            )
-        self.broker.proposer.propose(
-            command, lambda _reply: deferred.respond(self._respond(search)), deferred.refuse
-        )
+        broker, deferred = self.broker, search.deferred
+        command = reset_command(broker, search.request, search.offsets)
+        position = broker.state.log_losses.position_of(broker.ledger.log.end_position)
+
+        def on_applied(_reply: object) -> None:
+            if isinstance(command, commands.ResetOffsets):
+                self.canceller.call(lambda task: task.add(command, position), None)
+            deferred.respond(self._respond(search))
+
+        broker.proposer.propose(command, on_applied, deferred.refuse)
 
     def _respond(self, search: _Search) -> Response[Any]:
         return Response(body=encode_body(OffsetsByQueue(offset_table=self._offset_table(search))))
@@ -366,7 +347,7 @@ class ResetHandler:
         for queue_id in range(topic.write_queues):
             if self.broker.state.offsets.get(request.group, request.topic, queue_id) is None:
                 raise Refused(f"group {request.group} has no committed offset for queue {queue_id}")
-        remaining = [*range(topic.write_queues)]
+        _offsets, remaining = plan_search(self.broker, request)
         search = _Search(request, context.deferred(), remaining, self._notify_clients)
         self._continue_search(search)
         return search.deferred
@@ -390,29 +371,6 @@ class ResetHandler:
         search.deferred.respond(self._respond(search))
 
     # --- copies ----------------------------------------------------------------------------------
-
-    def _copied_commits(self, request: CloneOffsets) -> Iterable[commands.Commit]:
-        broker = self.broker
-        offsets = broker.state.offsets
-        source, destination = request.src_group, request.dest_group
-        online_group = broker.client_table.consumer_group(source)
-        for topic in (request.topic,) if request.topic else offsets.topics_of(source):
-            if topic not in broker.state.topics:
-                continue
-            if not request.offline and online_group and topic not in online_group.subscriptions:
-                continue
-            source_offsets = offsets.of_topic(source, topic)
-            if not source_offsets:
-                continue
-            for queue_id in offsets.of_topic(destination, topic).keys() - source_offsets.keys():
-                yield destination, topic, queue_id, -1
-            for queue_id, offset in source_offsets.items():
-                yield destination, topic, queue_id, offset
-            # The destination must not skip as history what the source has yet to read.
-            if subscriber := broker.state.subscribers.by_pair.get((destination, topic)):
-                for queue_id in subscriber.history_ends.keys() - source_offsets.keys():
-                    first = broker.state.first_readable_offset(topic, queue_id)
-                    yield destination, topic, queue_id, first
 
     def _resets_of_consumers(
         self, copies: Iterable[commands.Commit]
@@ -444,6 +402,30 @@ class ResetHandler:
             yield commands.EndResets(
                 stamped_ms=self.broker.now_ms(), group=group, topic=topic, queues=tuple(queues)
             )
+
+
+def copied_commits(broker: BrokerContext, request: CloneOffsets) -> Iterable[commands.Commit]:
+    """Yield the commits that copy the offsets. The offset -1 deletes the destination's."""
+    offsets = broker.state.offsets
+    source, destination = request.src_group, request.dest_group
+    online_group = broker.client_table.consumer_group(source)
+    for topic in (request.topic,) if request.topic else offsets.topics_of(source):
+        if topic not in broker.state.topics:
+            continue
+        if not request.offline and online_group and topic not in online_group.subscriptions:
+            continue
+        source_offsets = offsets.of_topic(source, topic)
+        if not source_offsets:
+            continue
+        for queue_id in offsets.of_topic(destination, topic).keys() - source_offsets.keys():
+            yield destination, topic, queue_id, -1
+        for queue_id, offset in source_offsets.items():
+            yield destination, topic, queue_id, offset
+        # The destination must not skip as history what the source has yet to read.
+        if subscriber := broker.state.subscribers.by_pair.get((destination, topic)):
+            for queue_id in subscriber.history_ends.keys() - source_offsets.keys():
+                first = broker.state.first_readable_offset(topic, queue_id)
+                yield destination, topic, queue_id, first
 
 
 def _no_op() -> None:
@@ -512,21 +494,13 @@ class LiteReset:
         """Add the moves of some lite topics, or else refuse the request and return False."""
         try:
             for name, row in rows.items():
-                self._add_move(name, row)
+                current, target = lite_move(self.broker, self.request, row, self.index_offset)
+                if target != current:
+                    self._moves.append((name, target))
         except ArchiveUnavailable as error:
             self.deferred.refuse(error)
             return False
         return True
-
-    def _add_move(self, name: str, row: LiteTopic) -> None:
-        request, target = self.request, self.request.offset
-        current = offset_in(self.broker.state, request.group, request.topic, row)
-        if target is None or target == -1:
-            target = self.broker.lite_index.offset_at(row, self.index_offset)
-            if request.timestamp < 0:  # The group may have finished later messages meanwhile.
-                target = max(target, current)
-        if target != current:
-            self._moves.append((name, target))
 
     def _scan(self) -> None:
         lite_topics = self.broker.state.lite_topics

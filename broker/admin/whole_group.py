@@ -52,6 +52,7 @@ SEARCH_CODES: Final = (
     RequestCode.GET_JOB,
     RequestCode.GET_TOPIC_STORAGE,
     RequestCode.GET_UNFINISHED_WORK,
+    RequestCode.PREVIEW_RESET,
     RequestCode.GET_LITE_GROUP_INFO,
 )
 

@@ -62,7 +62,7 @@ def reserved_by_filters(
     """
     if ALL in own_terms or not (other_terms := in_force - own_terms):
         return None
-    return Reserved(own_sql or _filter_of(own_terms), _filter_of(other_terms))
+    return Reserved(own_sql or filter_of_terms(own_terms), filter_of_terms(other_terms))
 
 
 def reserved_retries(other_topics: Collection[str], committed_offset: int) -> Reserved:
@@ -73,7 +73,7 @@ def reserved_retries(other_topics: Collection[str], committed_offset: int) -> Re
     return Reserved(own, others, committed_offset)
 
 
-def _filter_of(terms: Set[str]) -> SqlFilter:
+def filter_of_terms(terms: Set[str]) -> SqlFilter:
     """Return a filter for these terms. It compares the tags themselves, and not their hashes."""
     tags, expressions = frozenset(filter(is_tag, terms)), list[SqlFilter]()
     matches_all = ALL in tags or any(term.startswith(DIGEST_PREFIX) for term in terms)

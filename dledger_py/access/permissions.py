@@ -434,6 +434,11 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     ),
     Code.INVOKE_BROKER_TO_RESET_OFFSET: (_topic(UPDATE), _group(UPDATE, "group")),
     Code.CLONE_GROUP_OFFSET: (_clone,),
+    Code.PREVIEW_RESET: (
+        _topic(GET + UPDATE),
+        _group(GET + UPDATE, "group"),
+        _group(SUB + GET + UPDATE, "srcGroup", optional=True),
+    ),
     Code.END_WAIT: (_topic(UPDATE), _group(UPDATE, optional=True)),
     Code.PURGE_QUEUE: (_topic(UPDATE), _group(UPDATE)),
     Code.DISCARD_DEAD_LETTERS: (_topic(DELETE),),

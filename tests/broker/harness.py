@@ -172,6 +172,10 @@ class FakeLedger:
     def log(self) -> FakeLedger:
         return self
 
+    @property
+    def end_position(self) -> int:
+        return len(self.data)
+
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]:
         raise LookupError(first_index)
 

@@ -168,6 +168,10 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
         case Code.CLONE_GROUP_OFFSET:
             # Apache lets a user copy the offsets of any group.
             return apache | {(f"Group:{frame.fields['srcGroup']}", "Get Sub Update")}
+        case Code.PREVIEW_RESET:
+            needs = {(f"Topic:{topic}", "Get Update"), (f"Group:{group}", "Get Update")}
+            sources = {(f"Group:{name}", "Get Sub Update") for name in _named(frame, "srcGroup")}
+            return _retry_as_group(needs | sources)
         case Code.QUERY_MESSAGE | Code.END_TRANSACTION | Code.RECALL_MESSAGE:
             # This is the only case in which Apache treats a retry topic as an ordinary topic.
             return _retry_as_group(apache)

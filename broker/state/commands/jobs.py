@@ -39,7 +39,7 @@ class PurgeMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         if not tables.feature_level.has(JOB_ACTIONS):
             return Applied(Done(changed=False))
-        resets = [self._reset_to_end(tables, topic) for topic in self._reset_topics(tables)]
+        resets = [self.reset_to_end(tables, topic) for topic in self._reset_topics(tables)]
         for reset in resets:
             if declined := reset.check(tables):
                 return declined
@@ -51,7 +51,7 @@ class PurgeMessages:
         effects: list[Effect] = []
         for reset in resets:
             effects += reset.move_offsets(tables)
-        for topic in self._pop_retry_topics(tables):  # Pop consumers need no pending reset.
+        for topic in self.pop_retry_topics(tables):  # Pop consumers need no pending reset.
             for queue_id, end in tables.queues.ends(topic).items():
                 group_queue = self.group, topic, queue_id
                 reset_pops(tables, group_queue, end, self.stamped_ms)
@@ -63,7 +63,8 @@ class PurgeMessages:
             tables.moves.invalidate_moves()
         return Applied(Done(changed=True), effects)
 
-    def _reset_to_end(self, tables: Tables, topic: str) -> ResetOffsets:
+    def reset_to_end(self, tables: Tables, topic: str) -> ResetOffsets:
+        """Return the reset with which the purge skips the messages in a topic's queues."""
         config = tables.topics.get(topic)
         is_lite = tables.groups.options(self.group).lite_parent == topic
         queue_ids = range(0 if config is None or is_lite else config.queues)
@@ -81,7 +82,8 @@ class PurgeMessages:
             return [self.topic, retries]
         return [self.topic]
 
-    def _pop_retry_topics(self, tables: Tables) -> list[str]:
+    def pop_retry_topics(self, tables: Tables) -> list[str]:
+        """Return the retry topics that the purge always empties."""
         current, legacy = names.pop_retry_topic_names(self.group, self.topic)
         # A topic with the legacy name may belong to another group.
         topics = [current, legacy] if tables.offsets.of_topic(self.group, legacy) else [current]

@@ -35,6 +35,67 @@ class ResetOffsets(Request[None]):
 
 
 @frozen(kw_only=True)
+class PreviewReset(Request[None]):
+    """Count what a reset or a copy of offsets would repeat, skip and drop. The response body is a
+    `ResetEffects`. Code 59239 (an extension).
+
+    The fields are those of `ResetOffsets` or, with `src_group`, those of `CloneOffsets`. This is a
+    separate request because a broker that ignored a flag would make the change.
+    """
+
+    code = RequestCode.PREVIEW_RESET
+    group: str
+    topic: str
+    timestamp: int = -1  # ms
+    queue_id: Int32 = -1
+    offset: int | None = None
+    lite_topic: str | None = None
+    src_group: str | None = None
+    offline: bool = False
+
+
+@frozen(kw_only=True)
+class QueueMove:
+    """What a reset does in one queue. Only messages that the group's filters select count."""
+
+    queue_id: int
+    """For a lite group, this is `ALL_LITE_TOPICS`, and the numbers are sums over lite topics."""
+    before: int
+    after: int | None = None
+    """The new offset, or None if it is not known."""
+    repeated: int = 0
+    """The messages that the group has already received, and will receive again."""
+    skipped: int = 0
+    """The messages that the group has not finished, and will not receive."""
+    priority: int | None = None
+
+
+@frozen(kw_only=True)
+class ResetEffects:
+    """What a reset does in one broker group."""
+
+    queues: tuple[QueueMove, ...] = ()
+    skipped_copies: int = 0
+    """The skipped retries that have left the topic's queues."""
+    dropped_retries: int = 0
+    """How many of all the skipped messages wait for a retry."""
+    replaced_retries: int = 0
+    """How many of the repeated messages no longer wait for their retry."""
+    kept_retries: int = 0
+    """The retries that the reset does not affect."""
+    doubled_retries: int = 0
+    """How many of the kept retries belong to a repeated message."""
+    is_exact: bool = True
+    """False if the broker did not have enough time, so that the queues have upper bounds."""
+    are_retries_complete: bool = True
+    """False if the broker has not examined every retry, so that there may be more of each kind."""
+    is_filter_known: bool = True
+    """False if the group's filter is unknown, so that every message has been counted."""
+    is_broadcast: bool = False
+    """Whether the numbers are those of the broadcasting consumer that has pulled last."""
+
+
+@frozen(kw_only=True)
 class ResetClientOffsets(Request[None]):
     """Notify a consumer that it must continue from new offsets. The broker sends this as a one-way
     request, with a body encoded by `encode_reset_offsets`. Code 220.

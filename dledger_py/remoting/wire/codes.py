@@ -175,6 +175,7 @@ class RequestCode(IntEnum):
     GET_RESIZE = 59226  # extension: from admin tools to brokers
     REPORT_FAILURE = 59230  # extension: from pop consumers to brokers
     GET_UNFINISHED_WORK = 59238  # extension: from admin tools to brokers
+    PREVIEW_RESET = 59239  # extension: from admin tools to brokers
     SKIP_HISTORY = 59245  # extension: from consumers to brokers
     GET_KEY_STATUS = 59250  # extension: from admin tools to brokers and name servers
     REPLACE_KEY_FILE = 59251  # extension: from admin tools to brokers and name servers
