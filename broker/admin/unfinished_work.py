@@ -22,6 +22,7 @@ from dledger_py.broker.clients.current_readers import (
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.message_states.counter import Count, MessageCounter
+from dledger_py.broker.message_states.selected import broadcasters
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.readers import is_lite_parent
@@ -75,22 +76,23 @@ class _Survey:
             new_parent = None
         read = [name for name in current_topics(self.broker, group) if topic in (None, name)]
         sources = [name for name in read if not names.is_retry_topic(name) and name != new_parent]
-        pop_retries = 0
-        if topic:
-            retry_topic = names.pop_retry_topic_name(group, topic)
-            pop_retries = self._retries_in(retry_topic)
         return UnfinishedWork(
             by_group=await self._by_group([group], [topic] if topic else None, new_parent),
             scheduled=sum(map(self._scheduled, sources)),
-            pop_retries=pop_retries,
         )
 
     async def of_topic(self, topic: str) -> UnfinishedWork:
         if names.is_retry_topic(topic):  # The states count retries for their original topics.
             retries = StateCounts(retrying=self._retries_in(topic))
             return UnfinishedWork(by_group={names.group_of_retry_topic(topic): retries})
+        broadcasts = self._broadcasts(topic)
+        readers = (
+            group for group in current_readers(self.broker, topic) if group not in broadcasts
+        )
+        by_group = await self._by_group(readers, [topic])
+        by_group |= {group: StateCounts(ready=lag) for group, lag in broadcasts.items() if lag}
         return UnfinishedWork(
-            by_group=await self._by_group(current_readers(self.broker, topic), [topic]),
+            by_group=by_group,
             unread=self._unread(topic),
             scheduled=self._scheduled(topic),
             transactions=await self._transactions(topic),
@@ -129,6 +131,23 @@ class _Survey:
             if total != StateCounts():
                 by_group[group] = total
         return by_group
+
+    def _broadcasts(self, topic: str) -> dict[str, int]:
+        """Return how many messages each broadcasting group has yet to pull.
+
+        A reset gives such a group offsets that nothing moves. Only a recorded subscription shows
+        that the offsets belong to clustering consumers.
+        """
+        broker, lags = self.broker, {}
+        for group in broker.client_table.consumer_groups_of(topic):
+            online = broadcasters(broker, group, topic)
+            is_shared = (group, topic) in broker.state.subscribers.by_pair
+            if online is not None and not is_shared and not names.is_system_group(group):
+                starts = {
+                    key[1]: offset for key, offset in online.pulled.items() if key[0] == topic
+                }
+                lags[group] = self._stored_from(topic, starts)
+        return lags
 
     def _scheduled(self, topic: str) -> int:
         return self.count.delayed.of(topic).total()

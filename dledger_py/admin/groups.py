@@ -404,7 +404,8 @@ async def reset(
     """Reset a consumer group's offsets, and return the new offsets.
 
     The offsets can be reset to a timestamp, to the end of each queue, or to a given offset in one
-    queue. Connected consumers move to the new offsets with their next pull.
+    queue. Connected consumers move to the new offsets with their next pull. If a repeated
+    message waits for a pop consumer's retry, that retry is cancelled.
 
     A lite group is reset in all lite topics of *topic*, or only in *lite_topic*. The result has the
     queue id -1, and the sum of the new offsets.
@@ -480,7 +481,7 @@ async def clone(
     Set *offline* to copy the offsets anyway.
     """
     if not force:
-        require_harmless(await costs_of_clone(admin, source, destination, topic))
+        require_harmless(await costs_of_clone(admin, source, destination, topic, offline=offline))
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
     addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
     await change_concurrently(addresses, lambda address: ask(admin, address, request))

@@ -4,22 +4,29 @@ Invariant: As in `dledger_py.admin.costs`, whatever cannot be checked needs cons
 are coarser than those of the admin library, because an application has fewer permissions.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Final
 
 from dledger_py.client.arguments import From
 from dledger_py.client.errors import AccessDenied, ClientError, NeedsForce, ResponseError
-from dledger_py.client.pull import committed_offset, offset_at
+from dledger_py.client.pull import as_timestamp_ms, committed_offset, offset_at
 from dledger_py.client.queues import Queue
 from dledger_py.client.services import Services
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import decode_response
 from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE
+from dledger_py.remoting.commands.resets import PreviewReset, ResetEffects
 from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
-from dledger_py.remoting.commands.unfinished_work import GetUnfinishedWork, UnfinishedWork
 from dledger_py.remoting.wire.codes import ResponseCode
 
 _ORDERED_TYPES: Final = ("FIFO", "PRIORITY")
+
+_NO_PREVIEW_CODES: Final = (
+    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
+    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,  # A client-side reset accepts an unknown group.
+)
 
 
 async def check_reset(services: Services, group: str, topic: str, to: From) -> None:
@@ -28,18 +35,35 @@ async def check_reset(services: Services, group: str, topic: str, to: From) -> N
         return
     queues = (await services.routes.poll(topic)).read_queues
     try:
-        for queue in queues:
-            if await _moves_forwards(services, group, queue, to):
-                raise NeedsForce([f"The reset would skip messages of group {group} in {queue}."])
-        if to != "last":
-            return
-        for queue in {queue.broker: queue for queue in queues}.values():
-            if await _has_pop_retries(services, group, queue):
-                raise NeedsForce([f"The reset would drop the retries of group {group}."])
+        for broker in dict.fromkeys(queue.broker for queue in queues):
+            hosted = [queue for queue in queues if queue.broker == broker]
+            if await _skips_messages(services, group, hosted, to):
+                raise NeedsForce([f"The reset would skip messages of group {group} in {broker}."])
     except AccessDenied as error:
         raise NeedsForce(
             [f"The reset may skip messages, which was not checked: {error}."]
         ) from error
+
+
+async def _skips_messages(
+    services: Services, group: str, queues: Sequence[Queue], to: From
+) -> bool:
+    """Check the queues of one broker group. If it cannot preview the reset, compare the offsets."""
+    at_ms = as_timestamp_ms(to) if isinstance(to, datetime) else -1
+    request = PreviewReset(group=group, topic=queues[0].topic, timestamp=at_ms)
+    try:
+        reply = await services.requester.request(queues[0], request, services.timeout_s)
+    except ResponseError as error:
+        if not (error.code in _NO_PREVIEW_CODES or isinstance(error, AccessDenied)):
+            raise
+        for queue in queues:
+            if await _moves_forwards(services, group, queue, to):
+                return True
+        return False
+    effects = decode_response(ResetEffects, reply.body, queues[0])
+    may_drop_retries = at_ms < 0 and not effects.are_retries_complete
+    skipped = effects.skipped_copies + sum(move.skipped for move in effects.queues)
+    return may_drop_retries or skipped > 0
 
 
 async def _moves_forwards(services: Services, group: str, queue: Queue, to: From) -> bool:
@@ -49,18 +73,6 @@ async def _moves_forwards(services: Services, group: str, queue: Queue, to: From
     if target <= (committed or 0):
         return False
     return target > await offset_at(requester, queue, "first", None, timeout_s)
-
-
-async def _has_pop_retries(services: Services, group: str, queue: Queue) -> bool:
-    """Check for the retries that a reset to the end drops. Apache's brokers keep them."""
-    request = GetUnfinishedWork(consumer_group=group, topic=queue.topic)
-    try:
-        reply = await services.requester.request(queue, request, services.timeout_s)
-    except ResponseError as error:
-        if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            return False
-        raise
-    return decode_response(UnfinishedWork, reply.body, queue).pop_retries > 0
 
 
 async def check_topic_change(

@@ -83,7 +83,7 @@ def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run
             next(consumer).ack()
     reset = "admin resetOffsetByTime -g jobs -t Jobs --dry-run"
 
-    assert "repeated: 9, skipped: 0" in run(f"{reset} -s 0").err
+    assert "repeated: 10, skipped: 0" in run(f"{reset} -s 0").err
     assert "repeated: 6, skipped: 1" in run(f"{reset} -q 0 -o {offsets[4]}").err
     assert "repeated: 0, skipped: 1" in run(f"{reset} -s -1").err
 

@@ -194,8 +194,8 @@ def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster, create_top
     assert [(first, end, 0, 3)] == moves(run, "skipAccumulatedMessage -g audit -t Bills")
     assert "to 2026-12-27 " in run(f"admin {reset} -s 2026-12-27T12:00:00Z").err
     refusal = run(f"admin {reset} -q 0 -o {first + 9} --dry-run", code=1).err
-    assert f"expected {first} to {end + 1}" in refusal
-    assert "no queue 7" in run(f"admin {reset} -q 7 -s 0 --dry-run", code=1).err
+    assert f"not in consume queue range [{first}-{end}]" in refusal
+    assert "invalid queue id 7" in run(f"admin {reset} -q 7 -s 0 --dry-run", code=1).err
     assert "[]" == run(f"admin printMsg -t Bills -b {in_two_days} --json").out.strip()
     assert "" == run(f"consume Bills --from {in_an_hour_s} --stored").out
 
@@ -214,7 +214,7 @@ def test_a_dry_run_covers_lite_groups(run, create_topic):
             (f"{reset} -l a -o 1", (2, 1, 1, 0)),
             (f"{reset} -l a -s 0", (1, 0, 1, 0)),
             (f"{reset} -l a -s -1", (0, 2, 0, 2)),
-            (f"{reset} -s '1h ago'", (3, None, None, None)),
+            (f"{reset} -s '1h ago'", (3, 0, 3, 0)),
         ],
     )
 

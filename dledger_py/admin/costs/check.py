@@ -41,6 +41,20 @@ class Cost:
         return self.text
 
 
+@frozen
+class Note:
+    """A consequence that needs no consent."""
+
+    text: str
+
+    @property
+    def needs_consent(self) -> bool:
+        return False
+
+    def __str__(self) -> str:
+        return self.text
+
+
 def needing_consent[ConsequenceT: Consequence](
     consequences: Iterable[ConsequenceT],
 ) -> list[ConsequenceT]:

@@ -214,6 +214,5 @@ def _sum_of(parts: Sequence[UnfinishedWork]) -> UnfinishedWork:
         scheduled=sum(part.scheduled for part in parts),
         transactions=sum(part.transactions for part in parts),
         dead_letters=sum(part.dead_letters for part in parts),
-        pop_retries=sum(part.pop_retries for part in parts),
         is_complete=all(part.is_complete for part in parts),
     )

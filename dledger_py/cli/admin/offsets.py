@@ -8,7 +8,7 @@ import click
 
 from dledger_py.admin import Admin, UnknownName, groups, message_states, partial_results
 from dledger_py.admin.consumers import reset_preview
-from dledger_py.admin.consumers.reset_preview import OffsetMove
+from dledger_py.admin.consumers.reset_preview import ResetPreview
 from dledger_py.cli.admin.command_group import TOPIC, admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import TIMESTAMP
@@ -41,7 +41,7 @@ NEW_OFFSET_FIELDS = (
 MOVE_FIELDS: Final = (
     *NEW_OFFSET_FIELDS[:2],
     Field("currentOffset", ">Current Offset", "before"),
-    Field("offset", ">New Offset", lambda move: move.after if move.is_known else None),
+    Field("offset", ">New Offset", "after"),
     Field("repeated", ">Repeated", lambda move: move.repeated if move.is_known else None),
     Field("skipped", ">Skipped", lambda move: move.skipped if move.is_known else None),
 )
@@ -105,24 +105,25 @@ def _reset(
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
 
-    async def preview(admin: Admin) -> tuple[OffsetMove, ...]:
+    async def preview(admin: Admin) -> ResetPreview:
         await groups.any_settings(admin, group)  # This raises if the group does not exist.
         return await reset_preview.preview_reset(admin, group, topic, **target)
 
     if dry_run:
-        _show_moves(run_admin(preview), f"reset {change}", as_json=as_json)
+        _show_preview(run_admin(preview), f"reset {change}", as_json=as_json)
+        return
     # Apache's brokers can reset a queue for which they report no progress.
     with suppress(UnknownName) if force else nullcontext():
         costs = run_admin(reset_preview.costs_of_reset, group, topic, **target)
-        confirm_changes(costs, ask=not (force or dry_run))
-    if not dry_run:
-        offsets = run_admin(groups.reset, group, topic, **target, force=True)
-        empty = set() if as_json else run_admin(_empty_levels, topic)
-        listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
-        print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
-        hint_at_empty_levels(len(offsets) - len(listed))
-        hint(f"reset {change}")
-    warn_about_retries(group, topic, "a reset")
+        confirm_changes(costs, ask=not force)
+    offsets = run_admin(groups.reset, group, topic, **target, force=True)
+    empty = set() if as_json else run_admin(_empty_levels, topic)
+    listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
+    print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
+    hint_at_empty_levels(len(offsets) - len(listed))
+    hint(f"reset {change}")
+    if target["at_ms"] < 0 and "offset" not in target:  # A replay may still be cancelling retries.
+        warn_about_retries(group, topic, "a reset")
 
 
 def warn_about_retries(group: str, topic: str, change: str) -> None:
@@ -177,15 +178,14 @@ def _describe_scope(target: dict[str, Any]) -> str:
     return f", only in {' of '.join(parts)}" if parts else ""
 
 
-def _show_moves(moves: tuple[OffsetMove, ...], change: str, *, as_json: bool) -> None:
-    print_queues(moves, MOVE_FIELDS, as_json=as_json)
-    if all(move.is_known for move in moves):
-        repeated = sum(move.repeated for move in moves)
-        skipped = sum(move.skipped for move in moves)
-        effect = f"messages repeated: {repeated:,}, skipped: {skipped:,}"
+def _show_preview(preview: ResetPreview, change: str, *, as_json: bool) -> None:
+    print_queues(preview.moves, MOVE_FIELDS, as_json=as_json)
+    if preview.is_known:
+        effect = f"messages repeated: {preview.repeated:,}, skipped: {preview.skipped:,}"
     else:
         effect = "the new offsets in lite topics are found only during the reset"
     hint(f"this was a dry run; the command would {change} ({effect})")
+    confirm_changes(preview.consequences, ask=False)
 
 
 @admin.command("cloneGroupOffset")
@@ -221,7 +221,7 @@ def clone_offsets(
     The command asks for confirmation if that group would skip unfinished messages.
     """
 
-    async def prepare(admin: Admin) -> tuple[OffsetMove, ...]:
+    async def check(admin: Admin) -> None:
         progress = await admin.consumer_progress(source, topic=topic)
         if not any(Gaps(queue.gaps).rank(queue.consumer_offset) for queue in progress.queues):
             raise UnknownName(
@@ -229,18 +229,18 @@ def clone_offsets(
             )
         if dry_run or not force:
             await groups.any_settings(admin, destination)  # This raises for an unknown group.
-        if dry_run:
-            return await reset_preview.preview_clone(admin, source, destination, topic)
-        return ()
 
-    moves = run_admin(prepare)
-    costs = run_admin(reset_preview.costs_of_clone, source, destination, topic)
-    confirm_changes(costs, ask=not (force or dry_run))
+    run_admin(check)
+    names = source, destination, topic
     if dry_run:
+        preview = run_admin(reset_preview.preview_clone, *names, offline=offline)
         change = f"copy the offsets of {source} in {topic} to {destination}"
-        _show_moves(moves, change, as_json=as_json)
-    else:
-        run_admin(groups.clone, source, destination, topic, offline=offline, force=True)
-        document = {"srcGroup": source, "destGroup": destination, "topic": topic}
-        text = f"copied the offsets of {source} in topic {topic} to {destination}"
-        print_result(document, text, as_json=as_json)
+        _show_preview(preview, change, as_json=as_json)
+        return
+    with suppress(UnknownName) if force else nullcontext():
+        costs = run_admin(reset_preview.costs_of_clone, *names, offline=offline)
+        confirm_changes(costs, ask=not force)
+    run_admin(groups.clone, *names, offline=offline, force=True)
+    document = {"srcGroup": source, "destGroup": destination, "topic": topic}
+    text = f"copied the offsets of {source} in topic {topic} to {destination}"
+    print_result(document, text, as_json=as_json)

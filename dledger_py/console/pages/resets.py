@@ -1,21 +1,26 @@
 """The pages that preview and reset a consumer group's offsets in a topic."""
 
+import re
 import time
-from datetime import UTC
+from datetime import UTC, datetime
+from typing import Final
 
 from attrs import frozen
 from starlette.responses import Response
 
 from dledger_py.admin import groups
-from dledger_py.admin.consumers.reset_preview import OffsetMove, costs_of_reset, preview_reset
+from dledger_py.admin.consumers.reset_preview import preview_reset
+from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client.errors import AccessDenied, ClientError
-from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.forms import Fields
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.values.times import MARKER_MAX, format_time, parse_time_ms
+
+TIME_OF_DAY: Final = re.compile(r"[0-9]{1,2}:[0-9]{2}")
+TIME_CHARACTERS_MAX: Final = 100  # As in the form.
 
 
 @frozen
@@ -31,27 +36,30 @@ class Target:
 async def preview(ctx: PageRequest) -> Response:
     reader, group, topic = ctx.viewer.reader, ctx.text("group"), ctx.text("topic")
     await groups.any_settings(reader, group)  # This raises if the group does not exist.
-    moves: tuple[OffsetMove, ...] = ()
-    target, problem, warning = None, "", ""
+    target, result, problem = None, None, ""
     if "to" in ctx.fields:
         try:
             target = _target(ctx)
-            warning = " ".join(map(str, await costs_of_reset(reader, group, topic, target.at_ms)))
-            if topic == await summaries.lite_parent(reader, group):
-                return _confirm_lite_reset(ctx, group, topic, target, warning)
-            moves = await preview_reset(reader, group, topic, target.at_ms)
+            result = await preview_reset(reader, group, topic, target.at_ms)
         except Rejected as error:
             problem = str(error)
+    consequences = result.consequences if result else []
+    warnings = [str(item) for item in consequences if item.needs_consent]
+    if result and (missing := missing_so_far()):
+        warnings.append(f"The numbers are incomplete, because {describe_missing(missing)}.")
+    moves = result.moves if result else ()
     return ctx.show(
         "reset",
         400 if problem else 200,
         group=group,
         topic=topic,
-        moves=moves,
+        result=result,
+        is_lite=any(move.queue_id == ALL_LITE_TOPICS for move in moves),
         page=ctx.slice([move for move in moves if not move.is_empty_level]),
         problem=problem,
         target=target,
-        warning=warning,
+        notes=[str(item) for item in consequences if not item.needs_consent],
+        warnings=warnings,
     )
 
 
@@ -75,36 +83,28 @@ async def reset(ctx: PageRequest) -> Response:
     return ctx.redirect(link("/group", name=group), notice)
 
 
-def _confirm_lite_reset(
-    ctx: PageRequest, group: str, topic: str, target: Target, warning: str
-) -> Response:
-    return ctx.show(
-        "confirm",
-        title=f"Reset offsets in {topic}",
-        effects=[
-            f"{group} continues from {target.text} in every lite topic of {topic}.",
-            "The group receives later messages again, and skips earlier ones that it has not "
-            "consumed.",
-        ],
-        obstacle="",
-        warning=warning,
-        is_dangerous=True,
-        button="Reset offsets",
-        fields=[("group", group), ("topic", topic), *target.fields],
-        back=ctx.current_url(to=None),
-    )
-
-
 def _target(ctx: PageRequest) -> Target:
-    to, at_ms = ctx.choice("to", ("time", "oldest", "end")), 0
+    to, at_ms = ctx.fields.get("to") or "time", 0
+    if to not in ("time", "oldest", "end"):
+        raise Rejected("“Continue from”: choose the oldest message, the end or a point in time.")
     if to == "time":
-        try:
-            at_ms = parse_time_ms(ctx.text("time", ""), now_ms=int(time.time() * 1000), zone=UTC)
-        except ValueError as error:
-            raise Rejected(f"“Point in time”: {error}.") from None
+        at_ms = _time_ms(ctx.fields.get("time", "").strip())
     if to == "end" or at_ms < 0:
         return Target(groups.END_OF_QUEUE_MS, "the end", (("to", "end"),))
     if at_ms <= MARKER_MAX:
         return Target(0, "the oldest message", (("to", "oldest"),))
     text = format_time(at_ms, zone=UTC)
     return Target(at_ms, text.replace("+00:00", " UTC"), (("to", "time"), ("time", text)))
+
+
+def _time_ms(text: str) -> int:
+    """Parse the field for a point in time. The console omits the date from today's times."""
+    if not text or len(text) > TIME_CHARACTERS_MAX:
+        raise Rejected("“Point in time”: enter a time such as “2026-01-31 13:45” or “2h ago”.")
+    now_ms = int(time.time() * 1000)
+    if TIME_OF_DAY.match(text):
+        text = f"{datetime.fromtimestamp(now_ms / 1000, UTC).date()} {text}"
+    try:
+        return parse_time_ms(text, now_ms=now_ms, zone=UTC)
+    except ValueError as error:
+        raise Rejected(f"“Point in time”: {error}.") from None

@@ -38,9 +38,5 @@ class UnfinishedWork:
     """The half messages. They are counted only for a topic as a whole."""
     dead_letters: int = 0
     """Those that were neither resent nor discarded. They are not counted for a consumer group."""
-    pop_retries: int = 0
-    """For one consumer group and topic, how many of its messages are in or due for the pop retry
-    topic.
-    """
     is_complete: bool = True
     """False if the broker did not have enough time, so that there may be more."""
