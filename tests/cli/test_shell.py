@@ -38,7 +38,7 @@ def test_send_consume_export_and_import_work_from_a_shell(rocketmq, dledger, mon
     again = run("import", str(tmp_path / "made.json"))
 
     assert b"\xff\n2nd\n" == raw
-    assert ("paid", ["o-1"], "\\xff\ufffd2nd\ufffd") == tuple(
+    assert ("paid", ["o-1"], "\\xff\n2nd\n") == tuple(
         json.loads(json_line)[key] for key in ("tag", "keys", "body")
     )
     lines = rest.splitlines()

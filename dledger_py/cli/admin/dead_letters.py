@@ -24,7 +24,7 @@ from dledger_py.cli.admin.command_group import (
     report_missing_hosts,
     run_admin,
 )
-from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
+from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text, decoded_body
 from dledger_py.cli.options.connection import run_client
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import as_timestamp, format_timestamp
@@ -238,5 +238,5 @@ def _as_json(message: Message) -> dict[str, object]:
         "reconsumeTimes": message.reconsume_times,
         "reason": message.dead_letter_reason,
         "properties": dict(message.properties),
-        "body": body_text(message, None),
+        "body": decoded_body(message),
     }

@@ -380,13 +380,18 @@ def message_as_json(message: Message) -> dict[str, Any]:
         "tag": message.tag,
         "keys": list(message.keys),
         "properties": dict(message.properties),
-        "body": body_text(message, None),
+        "body": decoded_body(message),
     }
+
+
+def decoded_body(message: Message) -> str:
+    """Return the whole body as text, with an escape such as `\\xff` for each invalid byte."""
+    return lookups.body_bytes(message).decode("utf-8", "backslashreplace")
 
 
 def body_text(message: Message, characters: int | None) -> str:
     """Return the body as printable text, shortened to *characters*."""
-    text = lookups.body_bytes(message).decode("utf-8", "backslashreplace")
+    text = decoded_body(message)
     if characters is not None and len(text) > characters:
         text = text[:characters] + "…"
     return printable(text)
