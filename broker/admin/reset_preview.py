@@ -15,6 +15,7 @@ from attrs import define, evolve, field
 
 from dledger_py.broker.admin.reset_plans import lite_move, plan_search, reset_command
 from dledger_py.broker.admin.resets import check_lite_reset, copied_commits
+from dledger_py.broker.admin.selected_messages import SelectedMessages, broadcasters, group_terms
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.jobs.replayed_retries import Replay, ReplayedRetries
@@ -27,7 +28,6 @@ from dledger_py.broker.message_states.lite_progress import (
     scan_lite_topics,
 )
 from dledger_py.broker.message_states.queue_work import QueueWork
-from dledger_py.broker.message_states.selected import SelectedMessages, broadcasters, group_terms
 from dledger_py.broker.message_states.summaries import Stretch
 from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.request_checks import (

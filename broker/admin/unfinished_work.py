@@ -13,6 +13,7 @@ import trio
 from attrs import define, evolve
 
 from dledger_py.broker.admin.message_states import READING_S
+from dledger_py.broker.admin.selected_messages import broadcasters
 from dledger_py.broker.clients.current_readers import (
     awaited_offsets,
     current_groups,
@@ -22,7 +23,6 @@ from dledger_py.broker.clients.current_readers import (
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.message_states.counter import Count, MessageCounter
-from dledger_py.broker.message_states.selected import broadcasters
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.readers import is_lite_parent
