@@ -2,6 +2,7 @@
 
 from contextlib import asynccontextmanager
 from itertools import count
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from dledger_py.admin import Admin, groups, job_actions
 from dledger_py.admin.consumers.reset_estimates import estimate_move
 from dledger_py.admin.consumers.reset_preview import preview_clone, preview_reset
 from dledger_py.admin.costs import unfinished
+from dledger_py.admin.costs.check import require_harmless
 from dledger_py.broker.admin import reset_preview as handler
 from dledger_py.broker.jobs import replayed_retries
 from dledger_py.broker.pop import keyed_selection
@@ -19,6 +21,8 @@ from dledger_py.client import NeedsForce, Sql, connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.remoting.commands.resets import ResetEffects
 from dledger_py.remoting.commands.statistics import QueueProgress
+from dledger_py.remoting.router import Refused
+from dledger_py.remoting.wire.codes import ResponseCode
 from tests.admin.shop import HOUR_S, Shop
 from tests.polling import wait_until
 
@@ -300,6 +304,7 @@ async def test_a_preview_says_when_it_has_not_examined_every_retry(story):
     text = " ".join(map(str, (await story.preview(OLDEST)).consequences))
 
     assert "retry of at least 1 failed message." in text
+    assert "may keep the retry of 2 failed messages" in text
     assert "may receive some of those twice" in text
 
 
@@ -332,6 +337,21 @@ async def test_deleting_a_topic_that_a_broadcasting_consumer_has_read_costs_noth
 
         assert [] == await unfinished.of_topic_deletion(shop.admin, addresses, shop.name)
         assert 0 == (await story.preview(END)).skipped
+
+
+async def test_a_broker_without_previews_gets_an_estimate_that_says_so(story):
+    await failed_twice(story)
+    unsupported = Refused("not supported", code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+    story.monkeypatch.setattr(
+        handler.ResetPreviewHandler, "_of_reset", AsyncMock(side_effect=unsupported)
+    )
+
+    replay, skip = await story.preview(OLDEST), await story.preview(END)
+
+    assert (5, 0) == (replay.repeated, skip.skipped)
+    assert "estimated from offsets" in str(replay.consequences[-1])
+    with pytest.raises(NeedsForce, match="may drop retries"):
+        require_harmless(skip.consequences)
 
 
 @pytest.mark.parametrize(("after", "repeated", "skipped"), [(4, 2, 0), (5, 1, 0), (9, 0, 3)])

@@ -115,7 +115,8 @@ class ResetPreview:
                 f"{counted(count, 'failed message')}."
             )
         if count := sum(part.kept_retries for part in parts):
-            yield f"The group keeps the retry of {counted(count, 'failed message')}."
+            verb = "keeps" if is_complete else "may keep"
+            yield f"The group {verb} the retry of {counted(count, 'failed message')}."
             if doubled := sum(part.doubled_retries for part in parts):
                 yield (
                     f"It receives {bound}{doubled:,} of those twice, as the repeated message and "
