@@ -11,6 +11,23 @@ from typing import Final
 from dledger_py.remoting.commands.system_groups import PREDEFINED_GROUPS as PREDEFINED_GROUPS
 from dledger_py.remoting.commands.system_groups import SYSTEM_GROUP_PREFIX as SYSTEM_GROUP_PREFIX
 from dledger_py.remoting.commands.system_groups import is_system_group as is_system_group
+from dledger_py.remoting.commands.system_topics import BENCHMARK_TOPIC as BENCHMARK_TOPIC
+from dledger_py.remoting.commands.system_topics import CHECKPOINT_TOPIC as CHECKPOINT_TOPIC
+from dledger_py.remoting.commands.system_topics import (
+    CHECKS_EXHAUSTED_TOPIC as CHECKS_EXHAUSTED_TOPIC,
+)
+from dledger_py.remoting.commands.system_topics import HALF_OP_TOPIC as HALF_OP_TOPIC
+from dledger_py.remoting.commands.system_topics import HALF_TOPIC as HALF_TOPIC
+from dledger_py.remoting.commands.system_topics import OFFSET_MOVED_TOPIC as OFFSET_MOVED_TOPIC
+from dledger_py.remoting.commands.system_topics import SCHEDULE_TOPIC as SCHEDULE_TOPIC
+from dledger_py.remoting.commands.system_topics import SELF_TEST_TOPIC as SELF_TEST_TOPIC
+from dledger_py.remoting.commands.system_topics import SYSTEM_TOPIC_PREFIX as SYSTEM_TOPIC_PREFIX
+from dledger_py.remoting.commands.system_topics import SYSTEM_TOPICS as SYSTEM_TOPICS
+from dledger_py.remoting.commands.system_topics import TEMPLATE_TOPIC as TEMPLATE_TOPIC
+from dledger_py.remoting.commands.system_topics import TIMER_TOPIC as TIMER_TOPIC
+from dledger_py.remoting.commands.system_topics import TRACE_TOPIC as TRACE_TOPIC
+from dledger_py.remoting.commands.system_topics import is_system_topic as is_system_topic
+from dledger_py.remoting.commands.system_topics import reply_topic_name as reply_topic_name
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX as DEAD_LETTER_PREFIX
 from dledger_py.remoting.commands.topic_prefixes import RETRY_PREFIX as RETRY_PREFIX
 
@@ -19,19 +36,6 @@ GROUP_LENGTH_MAX: Final = 120  # The name %RETRY%<group> must fit in 127 charact
 DERIVED_TOPIC_LENGTH_MAX: Final = 255  # This is RocketMQ's limit for retry and dead-letter topics.
 
 POP_RETRY_SEPARATOR: Final = "+"  # This character is not legal in group or topic names.
-SYSTEM_TOPIC_PREFIX: Final = "rmq_sys_"
-
-TEMPLATE_TOPIC: Final = "TBW102"
-SELF_TEST_TOPIC: Final = "SELF_TEST_TOPIC"
-BENCHMARK_TOPIC: Final = "BenchmarkTest"
-OFFSET_MOVED_TOPIC: Final = "OFFSET_MOVED_EVENT"
-SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"
-HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
-HALF_OP_TOPIC: Final = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
-CHECKS_EXHAUSTED_TOPIC: Final = "TRANS_CHECK_MAX_TIME_TOPIC"
-TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
-TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
-CHECKPOINT_TOPIC: Final = "CHECKPOINT_TOPIC"
 
 LITE_INDEX: Final = "$lite"
 """The name of the queue that indexes the messages of all lite topics (see `lite_topics`). It is not
@@ -40,21 +44,6 @@ a topic, and no topic can have this name.
 
 ARCHIVED_LITE_TOPICS: Final = "$lite$archived"
 """The name under which `rule_changes` records that archived lite messages may be needed again."""
-
-SYSTEM_TOPICS: Final = frozenset(
-    {
-        TEMPLATE_TOPIC,
-        SELF_TEST_TOPIC,
-        BENCHMARK_TOPIC,
-        OFFSET_MOVED_TOPIC,
-        SCHEDULE_TOPIC,
-        HALF_TOPIC,
-        HALF_OP_TOPIC,
-        CHECKS_EXHAUSTED_TOPIC,
-        TRACE_TOPIC,
-        CHECKPOINT_TOPIC,
-    }
-)
 
 BROKER_ONLY_TOPICS: Final = frozenset(
     {
@@ -92,15 +81,6 @@ def is_legal_pop_retry_topic(name: str) -> bool:
 def group_name_error(name: str) -> str | None:
     """Return an error message if a consumer group name is invalid, or None if it is valid."""
     return _name_error("group", name, GROUP_LENGTH_MAX)
-
-
-def is_system_topic(name: str, *, cluster: str, broker: str) -> bool:
-    """Check whether this is a system topic, which operators may not create, update or delete."""
-    return (
-        name in SYSTEM_TOPICS
-        or name.startswith(SYSTEM_TOPIC_PREFIX)
-        or name in {cluster, broker, reply_topic_name(cluster)}
-    )
 
 
 def producers_may_send(topic: str) -> bool:
@@ -172,11 +152,6 @@ def popped_topic(group: str, stored_topic: str) -> str:
         if stored_topic.startswith(prefix):
             return stored_topic.removeprefix(prefix)
     return stored_topic
-
-
-def reply_topic_name(cluster: str) -> str:
-    """Return the name of the reply topic for request-reply messaging."""
-    return f"{cluster}_REPLY_TOPIC"
 
 
 def revive_topic_name(cluster: str) -> str:

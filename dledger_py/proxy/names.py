@@ -7,28 +7,14 @@ from typing import Final
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.lite_names import lite_name_error
+from dledger_py.remoting.commands.system_topics import is_reserved_everywhere
 
 TOPIC_CHARS_MAX: Final = 127
 GROUP_CHARS_MAX: Final = 255
 CACHED_NAMES_MAX: Final = 1024  # Only valid names are cached, and those are short.
-HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 
 _NAME: Final = re.compile("^[%|a-zA-Z0-9_-]+$")
 _ILLEGAL_CHARACTERS_REASON: Final = f"contains illegal characters, allowing only {_NAME.pattern}"
-_SYSTEM_TOPICS: Final = frozenset(
-    {
-        "BenchmarkTest",
-        "CHECKPOINT_TOPIC",
-        "OFFSET_MOVED_EVENT",
-        "RMQ_SYS_TRACE_TOPIC",
-        HALF_TOPIC,
-        "RMQ_SYS_TRANS_OP_HALF_TOPIC",
-        "SCHEDULE_TOPIC_XXXX",
-        "SELF_TEST_TOPIC",
-        "TBW102",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
 
 
 @lru_cache(maxsize=CACHED_NAMES_MAX)
@@ -43,7 +29,7 @@ def check_topic(name: str) -> None:
         reason = f"The specified topic is longer than topic max length {TOPIC_CHARS_MAX}."
     elif not _NAME.fullmatch(name):
         reason = f"The specified topic[{name}] {_ILLEGAL_CHARACTERS_REASON}"
-    elif name in _SYSTEM_TOPICS or name.startswith("rmq_sys_"):
+    elif is_reserved_everywhere(name):
         reason = "cannot access system topic"
     else:
         return

@@ -13,12 +13,12 @@ from attrs import define, field, frozen
 from dledger_py.access.permissions import PUB
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
-from dledger_py.proxy.names import HALF_TOPIC
 from dledger_py.proxy.produce.properties import ID_CHARS_MAX
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.queries import QueryMessage
+from dledger_py.remoting.commands.system_topics import HALF_TOPIC
 from dledger_py.remoting.commands.transactions import COMMIT, NOT_PENDING, ROLLBACK, EndTransaction
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
