@@ -1,8 +1,8 @@
 """Measures the lag of each consumer group in each topic, and detects stuck groups.
 
-A group is stuck if one of its queues has had unconsumed messages for `metrics.consumer_stuck_s` and
-the committed offset has not advanced in that time. Only the leader measures lag, so a sum over all
-members counts each message once.
+A group is stuck if the first unfinished message of one of its queues has been the same for
+`metrics.consumer_stuck_s`. A message that waits for its retry counts only if it is ordered. Only
+the leader measures lag, so a sum over all members counts each message once.
 
 Invariants: a *survey* (one pass over all consumer groups) reads only from memory, yields to the
 event loop regularly, and keeps at most `metrics.names_max` results.
@@ -26,7 +26,7 @@ from dledger_py.broker.monitoring.blocked_groups import (
 )
 from dledger_py.broker.monitoring.blocked_keys import BlockedKeySurvey
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.monitoring.postponed_queues import is_postponed
+from dledger_py.broker.monitoring.postponed_queues import first_active_offset, is_postponed
 from dledger_py.broker.pop.retry_queues import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state.pops import PopQueue
@@ -44,7 +44,7 @@ the event loop's time.
 """
 
 KEYS_PER_QUEUE: Final = 5
-"""How many message groups or lite topics take as long to measure as one queue."""
+"""How many message groups, lite topics or pops take as long to measure as one queue."""
 
 EVENTS_MAX: Final = 20
 """The maximum number of events of each kind in one survey. Later surveys report the rest."""
@@ -61,11 +61,13 @@ class QueueBacklog(NamedTuple):
     """A queue with unconsumed messages. Sorting puts the longest-stalled queue first."""
 
     since_ms: int
-    """The monotonic time at which the current `committed_offset` was first observed."""
+    """The monotonic time at which the current `active_offset` was first observed."""
     committed_offset: int
     next_offset: int
     """The offset of the first message that has not been delivered."""
     queue_id: int
+    active_offset: int
+    """The committed offset or, if retries hold that back, the first other unfinished offset."""
 
 
 @define(eq=False)
@@ -182,7 +184,7 @@ class LagSurvey:
             levels = range(config.queues) if config.queues <= PRIORITIES_MAX else sorted(ends)
             lag.by_priority = {lowest + level: 0 for level in levels[:PRIORITIES_MAX]}
             highest = max(lag.by_priority, default=0)
-        keyed_queues = []
+        keyed_queues, checkpoints = [], 0
         for queue_id, end in ends.items():
             unconsumed_before = lag.ready + lag.in_flight
             committed_offset = offsets.get(queue_id, 0)
@@ -203,24 +205,27 @@ class LagSurvey:
             if lag.by_priority:
                 priority = min(lowest + queue_id, highest)
                 lag.by_priority[priority] += lag.ready + lag.in_flight - unconsumed_before
-            old_backlog = old_backlogs.get(queue_id)
-            since_ms = (
-                old_backlog.since_ms
-                if old_backlog and old_backlog.committed_offset == committed_offset
-                else now_ms
-            )
+            old_backlog, active_offset = old_backlogs.get(queue_id), committed_offset
+            if pop_queue is not None and pop_queue.checkpoints:
+                active_offset = first_active_offset(pop_queue, broker.now_ms())
+                checkpoints += len(pop_queue.checkpoints)
+            since_ms = now_ms
+            if old_backlog and old_backlog.active_offset == active_offset:
+                since_ms = old_backlog.since_ms if gaps.count(active_offset, end) else now_ms
             if since_ms < now_ms and is_postponed(broker, pop_queue):
                 since_ms = now_ms
             if since_ms < now_ms:
                 self._blocked_keys.add(broker, (group, topic, queue_id), offset, since_ms)
-            queues.append(QueueBacklog(since_ms, committed_offset, next_offset, queue_id))
+            queues.append(
+                QueueBacklog(since_ms, committed_offset, next_offset, queue_id, active_offset)
+            )
         if queues:
             lag.queues = tuple(sorted(queues))
             lag.stuck = (
                 now_ms - lag.queues[0].since_ms >= broker.config.metrics.consumer_stuck_s * 1000
             )
-        self._queues_seen += max(1, len(ends))
-        await yielder.step(2 + len(ends))
+        self._queues_seen += max(1, len(ends)) + checkpoints // KEYS_PER_QUEUE
+        await yielder.step(2 + len(ends) + checkpoints // KEYS_PER_QUEUE)
         for queue_id, pop_queue in keyed_queues:
             self._count_blocked(lag, queue_id, pop_queue)
             await yielder.step(len(pop_queue.order.by_key))
@@ -257,7 +262,7 @@ class LagSurvey:
             lag.stuck = await lite_progress.has_subscribed_lag(broker, group, parent)
             self._queues_seen += broker.state.lite_subscriptions.count
             since_ms = since_ms if lag.stuck else now_ms
-        lag.queues = (QueueBacklog(since_ms, offset, offset + in_flight, ALL_LITE_TOPICS),)
+        lag.queues = (QueueBacklog(since_ms, offset, offset + in_flight, ALL_LITE_TOPICS, offset),)
         return lag
 
     def _report_full(self, full: set[tuple[str, str]]) -> None:

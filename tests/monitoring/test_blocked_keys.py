@@ -66,6 +66,29 @@ async def test_a_postponed_key_is_not_stuck_until_it_is_due(
     assert is_stuck == bool(await blocked_for(broker, 300))
 
 
+@pytest.mark.parametrize(
+    ("others", "is_stuck"),
+    [("finished", False), ("retrying", False), ("in flight", True), ("ready", True)],
+)
+async def test_an_unordered_message_that_waits_for_its_retry_is_not_stuck(broker, others, is_stuck):
+    broker.send_keyed("a1 b1")
+    first, second = broker.pop(invisible_time=900_000).handles
+    broker.change(first, 600_000, retry=True)
+    if others == "retrying":
+        broker.change(second, 600_000, retry=True)
+    elif others != "in flight":
+        broker.ack(second)
+    if others == "ready":
+        broker.send_keyed("c1")
+    survey = LagSurvey(broker.context, Events(broker.context))
+
+    await survey.refresh()
+    broker.ticks_ms += 300_000
+    await survey.refresh()
+
+    assert is_stuck == any(lag.stuck for lag in survey.lags)
+
+
 async def test_blocked_lite_topics_are_reported_up_to_a_limit(broker):
     broker.beat(LITE_GROUP, PARENT, model=MessageModel.LITE_SELECTIVE)
     broker.send_lite("a1 b1 c1 d1")
