@@ -5,6 +5,8 @@ from typing import Final
 from attrs import define, evolve
 
 from dledger_py.access.permissions import LOOK_UP
+from dledger_py.broker.admin.selected_messages import group_terms
+from dledger_py.broker.consume.reserved_messages import filter_of_terms
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     ArchiveUnavailable,
@@ -30,6 +32,7 @@ from dledger_py.remoting.commands.message_states import (
     RecordStates,
 )
 from dledger_py.remoting.router import RequestContext, Response, handles
+from dledger_py.remoting.wire import properties as props
 
 READING_S: Final = 1.0
 """How long a count may read messages. Admin tools wait several seconds for a response."""
@@ -86,4 +89,7 @@ class MessageStateHandler:
             return RecordState()
         require_original_topics(broker, context, record, LOOK_UP)
         state = record_state(broker, group, record, unit)
+        if terms := group_terms(broker, group, request.topic):
+            is_selected = filter_of_terms(terms).matches(props.decode(record.properties))
+            state = evolve(state, is_selected=is_selected)
         return evolve(state, last_error=await last_error(broker, group, record))

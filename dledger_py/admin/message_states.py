@@ -91,6 +91,18 @@ class GroupState:
     """When the delay ends. For a message in flight, this is when its lease expires."""
     note: str = ""
     """Why the state is unknown, or where a dead letter was resent to."""
+    is_filtered_out: bool | None = False
+    """Whether the group's current filter makes it skip the message.
+
+    It is None for a finished message if the filter is unknown, because no consumer is connected.
+    """
+
+    @property
+    def label(self) -> str:
+        """The state for people, which tells a skipped message from a consumed one."""
+        if self.is_filtered_out is None:
+            return "Finished or filtered out"
+        return "Filtered out" if self.is_filtered_out else self.state.label
 
 
 @frozen(kw_only=True)
@@ -167,11 +179,11 @@ async def locate(admin: BaseAdmin, id_or_key: str, *, topic: str | None = None) 
         found = await _with_messages_of_topic(admin, found, topic, id_or_key)
     by_id = defaultdict[tuple[str, str], list[Message]](list)
     for record in sorted(found, key=_log_order):
-        by_id[record.message_id, _original_topic(record)].append(record)
+        by_id[record.message_id, original_topic(record)].append(record)
     wanted = [
         records
         for key, records in reversed(by_id.items())
-        if topic in (None, key[1], *map(_destination, records))
+        if topic in (None, key[1], *map(destination_of, records))
     ]
     messages: list[LocatedMessage] = []
     resent_ids: set[str] = set()
@@ -218,7 +230,7 @@ async def _with_resent_copies(
         if not record.queue.topic.startswith(DEAD_LETTER_PREFIX) or searches == RESENDS_MAX:
             continue
         searches += 1
-        topic = _original_topic(record)
+        topic = original_topic(record)
         resent = await resent_copies(admin, record.queue, [record.queue_offset], to=topic)
         for copy in resent.by_offset.get(record.queue_offset, ()):
             if _is_copy(copy):
@@ -232,7 +244,7 @@ async def _with_resent_copies(
 async def _locate(
     admin: BaseAdmin, records: Sequence[Message], notes: dict[str, str]
 ) -> LocatedMessage:
-    topic = _original_topic(records[0])
+    topic = original_topic(records[0])
     common = [record for record in records if not _is_copy(record)]
     groups = {_owner(record) for record in records if _is_copy(record)}
     if common:
@@ -285,7 +297,17 @@ async def _group_state(
         last_error=current.last_error or next(filter(None, reasons), ""),
         next_delivery_ms=None if current.is_exhausted else current.next_delivery_ms,
         note=_note(current, records[-1]),
+        is_filtered_out=_is_filtered_out(current) if records[-1].queue.topic == topic else False,
     )
+
+
+def _is_filtered_out(current: RecordState) -> bool | None:
+    """Check whether a message that has no copies is skipped. A delivery shows that it is not."""
+    if current.failed_attempts or current.next_delivery_ms is not None:
+        return False
+    if current.is_selected is None:
+        return None if current.state is MessageState.FINISHED else False
+    return not current.is_selected and current.state is not MessageState.UNKNOWN
 
 
 async def _may_be_dead(admin: BaseAdmin, group: str, topic: str) -> bool:
@@ -321,24 +343,25 @@ def _note(current: RecordState, newest: Message) -> str:
     return ""
 
 
-def _destination(record: Message) -> str:
+def destination_of(record: Message) -> str:
     """Return the topic in which a record is stored, or for which it is waiting."""
     topic = record.queue.topic
     return record.properties.get(props.REAL_TOPIC, topic) if topic in STAGING_TOPICS else topic
 
 
 def _is_copy(record: Message) -> bool:
-    return _destination(record).startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return destination_of(record).startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
 
 
 def _owner(copy: Message) -> str:
     """Return the consumer group of a retry or dead letter."""
-    name = _destination(copy).removeprefix(RETRY_PREFIX).removeprefix(DEAD_LETTER_PREFIX)
+    name = destination_of(copy).removeprefix(RETRY_PREFIX).removeprefix(DEAD_LETTER_PREFIX)
     return name.partition("+")[0]
 
 
-def _original_topic(record: Message) -> str:
-    topic = _destination(record)
+def original_topic(record: Message) -> str:
+    """Return the topic to which the message in a record was first sent."""
+    topic = destination_of(record)
     return record.properties.get(props.RETRY_TOPIC, topic) if _is_copy(record) else topic
 
 

@@ -97,7 +97,7 @@ def _group_row(group: GroupState) -> tuple[object, ...]:
         if group.state.key == "in_flight":
             next_delivery += " unless acknowledged"
     error = shortened(" ".join(group.last_error.split()), ERROR_CHARACTERS_MAX)
-    return group.group, group.state.label, group.failed_attempts, next_delivery, error, group.note
+    return group.group, group.label, group.failed_attempts, next_delivery, error, group.note
 
 
 def _message_document(located: LocatedMessage) -> dict[str, Any]:
@@ -110,6 +110,7 @@ def _message_document(located: LocatedMessage) -> dict[str, Any]:
             {
                 "group": group.group,
                 "state": group.state.key,
+                "isFilteredOut": group.is_filtered_out,
                 "failedAttempts": group.failed_attempts,
                 "nextDeliveryMs": group.next_delivery_ms,
                 "lastError": group.last_error,

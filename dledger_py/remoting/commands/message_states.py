@@ -145,6 +145,10 @@ class RecordState:
     """Whether the message becomes a dead letter at that time, instead of being delivered."""
     last_error: str = ""
     """The reason that a consumer last gave. That of a dead letter is in the record instead."""
+    is_selected: bool | None = None
+    """Whether the filters of the group's consumers select the record, or None if the broker does
+    not know them. It learns them from connected consumers.
+    """
 
 
 @frozen(kw_only=True)
