@@ -6,7 +6,8 @@ producer. The two kinds of id look alike, so an id is treated as an offset messa
 contains a stable address or the address of a registered member, or if a stored message has it.
 """
 
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from enum import Enum
 from itertools import compress
 from typing import Final
@@ -75,6 +76,9 @@ Each trace message contains the records of one or a few clients.
 TIMESTAMP_MS_MAX: Final = 2**63 - 1
 LOG_POSITION_MAX: Final = 2**63 - 1
 
+_RETYPED_ID: Final = re.compile(r"(?=.*[a-f])[0-9a-fA-F]{32,}")
+"""Matches a unique id with lower-case letters. Clients generate ids in upper case."""
+
 
 class ConsumeStatus(Enum):
     """The status of a message in a consumer group. The names are the same as in mqadmin."""
@@ -122,6 +126,7 @@ async def search(
     """Find the messages in *topic* that have this key, or this unique id if *unique* is true.
 
     *begin_ms* and *end_ms* are inclusive limits on the store time. An empty result is not an error.
+    A key is case-sensitive, but an id is also found in lower case.
 
     If *topic* is empty, all topics that the user may read are searched. RocketMQ's brokers then
     find nothing. In the log, this costs no more than searching one topic, but every chunk of the
@@ -136,7 +141,7 @@ async def search(
         by_unique_key=unique,
         archive_prefixes=" ".join(archive_prefixes) or None,
     )
-    groups: Iterable[BrokerData]
+    groups: Collection[BrokerData]
     if topic == ANY_TOPIC:
         groups = await admin.broker_groups()
     else:
@@ -147,6 +152,10 @@ async def search(
 
     pages = await map_concurrently(groups, query)
     matches = [message for page in pages for message in page.messages]
+    if not matches and _RETYPED_ID.fullmatch(key):
+        request = evolve(request, key=key.upper(), by_unique_key=True)
+        pages += await map_concurrently(groups, query)
+        matches = [message for page in pages for message in page.messages]
     matches.sort(key=lambda message: message.stored_at, reverse=True)
     return KeyedMessages(
         messages=tuple(matches[:most]),
