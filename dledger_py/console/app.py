@@ -7,7 +7,7 @@ from typing import Final
 
 import structlog
 import trio
-from attrs import define
+from attrs import define, evolve
 from jinja2 import Environment
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -18,7 +18,7 @@ from dledger_py.admin import shared_connections
 from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
-from dledger_py.console import assets
+from dledger_py.console import assets, submissions
 from dledger_py.console.checks import HEADERS, Rejected, is_trusted_host, read_form
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages import (
@@ -33,6 +33,7 @@ from dledger_py.console.pages import (
     members,
     messages,
     policies,
+    progress,
     resets,
     send,
     servers,
@@ -64,6 +65,7 @@ PAGES: Final[Mapping[str, Page]] = {
     "/topic/send": send.form,
     "/topic/lite": lite_topics.lite_topic,
     "/groups": groups.listing,
+    "/groups/jobs": jobs.by_group,
     "/group": groups.group,
     "/group/settings": group_settings.form,
     "/group/attributes": group_settings.attribute_form,
@@ -90,6 +92,7 @@ PAGES: Final[Mapping[str, Page]] = {
     "/user/delete": users.preview_deletion,
     "/user/policy": policies.entry_form,
     "/user/revoke": policies.preview_removal,
+    "/progress": progress.page,
     "/sign-in": sign_in.form,
     "/{unknown:path}": errors.unknown,
 }
@@ -141,6 +144,7 @@ async def open_app(
     templates = await trio.to_thread.run_sync(assets.load_templates)
     async with trio.open_nursery() as nursery:
         dispatcher = _Dispatcher(
+            nursery,
             LoginSessions(nursery, name_servers, find_context(tls), are_required=requires_sign_in),
             templates,
             frozenset(name.lower() for name in host_names),
@@ -159,6 +163,7 @@ async def open_app(
 
 @define(eq=False)
 class _Dispatcher:
+    nursery: trio.Nursery
     sessions: LoginSessions
     templates: Environment
     host_names: frozenset[str]
@@ -181,9 +186,13 @@ class _Dispatcher:
             templates=self.templates,
             is_read_only=self.is_read_only,
         )
+        if request.method != "POST" and not ctx.is_refresh:
+            ctx.notice = self.sessions.pop_notice(cookie)
         # A page shows what is available, but a change is refused if it would omit a broker group.
         with nullcontext() if request.method == "POST" else partial_results():
-            response = await self._respond(page, ctx)
+            response = await _respond(partial(self._open, page), ctx, trio.CancelScope())
+        if ctx.notice and "location" in response.headers:
+            self.sessions.set_notice(ctx.cookie, ctx.notice)
         if ctx.cookie != request.cookies.get(name):
             # Behind a proxy, only the Origin header shows whether the browser uses TLS.
             secure = request.headers.get("origin", request.scope["scheme"]).startswith("https")
@@ -191,24 +200,43 @@ class _Dispatcher:
         response.headers.update(HEADERS)
         return response
 
-    async def _respond(self, page: Page, ctx: PageRequest) -> Response:
-        try:
-            with trio.fail_after(REQUEST_TIMEOUT_S):
-                return await self._open(page, ctx)
-        except (Rejected, ClientError, trio.TooSlowError) as error:
-            return errors.explain(ctx, error)
-        except Exception:
-            log.exception("console.page_failed", path=ctx.request.scope["path"])
-            return errors.explain(ctx, Rejected("See the console's log for details.", 500))
-
     async def _open(self, page: Page, ctx: PageRequest) -> Response:
         if self.sessions.are_required and ctx.viewer.user is None and page not in _PUBLIC:
             return errors.ask_to_sign_in(ctx)
         if ctx.request.method == "POST":
-            ctx.fields = await read_form(ctx.request, self.sessions.token_of(ctx.cookie))
+            ctx.fields = await read_form(ctx.request)
+            if not self.sessions.is_valid_token(ctx.cookie, ctx.fields.get("token", "")):
+                if page is (sign_in.sign_in if ctx.viewer.user else sign_in.sign_out):
+                    return ctx.redirect("/")  # The first of two clicks has replaced the cookie.
+                raise Rejected(
+                    "The form has expired, or cookies are blocked. Nothing was changed. Go back "
+                    "and reload the page.",
+                    403,
+                )
         if self.is_read_only and page not in _PUBLIC and ctx.request.scope["path"] in FORMS:
             raise Rejected("This console is read-only, so it cannot change anything.", 403)
-        async with self.limiter, shared_connections():
+        async with self.limiter:
+            if ctx.request.method == "POST" and page not in _PUBLIC:
+                return await progress.respond(ctx, self._submit(page, ctx))
+            return await self._call(page, ctx)
+
+    def _submit(self, page: Page, ctx: PageRequest) -> submissions.Submission:
+        """Start the change that a form requests, unless the form has been submitted before."""
+        submission_id = submissions.id_of(ctx.request.scope["path"], ctx.fields)
+        if (earlier := ctx.viewer.submissions.get(submission_id)) is not None:
+            return earlier
+        submission = ctx.viewer.submissions.add(submission_id)
+        change = evolve(ctx, submission=submission)
+
+        async def run() -> None:
+            response = await _respond(partial(self._call, page), change, submission.time_limit)
+            submission.finish(submissions.Outcome(response, change.notice))
+
+        self.nursery.start_soon(run)
+        return submission
+
+    async def _call(self, page: Page, ctx: PageRequest) -> Response:
+        async with shared_connections():
             if page not in _PUBLIC:
                 await self._load_status(ctx)
             return await page(ctx)
@@ -224,3 +252,17 @@ class _Dispatcher:
                 self.sessions.end(ctx.cookie)
                 ctx.viewer = self.sessions.anonymous
                 raise
+
+
+async def _respond(page: Page, ctx: PageRequest, time_limit: trio.CancelScope) -> Response:
+    """Call a page handler within the time limit, and turn its errors into pages."""
+    time_limit.relative_deadline = REQUEST_TIMEOUT_S
+    try:
+        with time_limit:
+            return await page(ctx)
+    except (Rejected, ClientError, trio.TooSlowError) as error:
+        return errors.explain(ctx, error)
+    except Exception:
+        log.exception("console.page_failed", path=ctx.request.scope["path"])
+        return errors.explain(ctx, Rejected("See the console's log for details.", 500))
+    return errors.explain(ctx, trio.TooSlowError())

@@ -11,16 +11,17 @@ from starlette.responses import PlainTextResponse, Response
 
 from dledger_py import __version__
 from dledger_py.admin.jobs import LISTED_STATES
+from dledger_py.admin.message_states import destination_of
 from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.client.failures import own_frames
 from dledger_py.console import bodies, charts, formats
 from dledger_py.console.checks import HEADERS
-from dledger_py.console.summaries import is_system_topic
 from dledger_py.remoting.commands.message_states import COUNTED_STATES
 
 _TYPES: Final = {
     "console.css": "text/css",
     "refresh.js": "text/javascript",
+    "select.js": "text/javascript",
     "icon.svg": "image/svg+xml",
 }
 _CONTENTS: Final = {name: (files(__package__) / "static" / name).read_bytes() for name in _TYPES}
@@ -47,7 +48,8 @@ def load_templates() -> Environment:
         plot=charts.plot,
         counted_states=COUNTED_STATES,
         listed_states=LISTED_STATES,
-        is_system_topic=is_system_topic,
+        destination_of=destination_of,
+        staging_labels=formats.STAGING_LABELS,
         version=__version__,
         static={
             name: f"/static/{name}?{zlib.crc32(content):x}" for name, content in _CONTENTS.items()

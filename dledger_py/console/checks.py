@@ -1,6 +1,5 @@
 """The checks that run before each page handler, and the headers added to every response."""
 
-import hmac
 import re
 from collections.abc import Container
 from typing import Final
@@ -45,26 +44,23 @@ def is_trusted_host(header: str, names: Container[str]) -> bool:
     return is_ip(match[1].strip("[]")) or match[1] == "localhost" or match[1] in names
 
 
-async def read_form(request: Request, token: str) -> QueryParams:
-    """Return the fields of a form that was submitted from one of the console's pages.
+async def read_form(request: Request) -> QueryParams:
+    """Return the fields of a submitted form.
 
-    **Raises** Rejected if the form is invalid, has expired or came from another site.
+    **Raises** Rejected if the form is invalid or came from another site.
     """
     body = await _read_body(request)
     origin = request.headers.get("origin")
     if origin is not None and origin.partition("://")[2] != request.headers["host"]:
         raise Rejected("The form came from another site. Nothing was changed.", 403)
     try:
-        fields = QueryParams(
+        return QueryParams(
             [*parse_qsl(body.decode(), errors="strict", max_num_fields=FORM_FIELDS_MAX)]
         )
     except ValueError:
         raise Rejected(
             f"The form must be encoded in UTF-8 and have at most {FORM_FIELDS_MAX} fields."
         ) from None
-    if not hmac.compare_digest(fields.get("token", "").encode(), token.encode()):
-        raise Rejected("The form has expired, or cookies are blocked. Reload the page.", 403)
-    return fields
 
 
 async def _read_body(request: Request) -> bytearray:
@@ -78,5 +74,7 @@ async def _read_body(request: Request) -> bytearray:
     except trio.TooSlowError, ClientDisconnect:
         raise Rejected("Timed out while receiving the form.", 408) from None
     if len(body) > FORM_BYTES_MAX:
-        raise Rejected(f"The form is larger than {FORM_BYTES_MAX // 1024} KiB.", 413)
+        raise Rejected(
+            f"The form is larger than {FORM_BYTES_MAX // 1024} KiB. Nothing was changed.", 413
+        )
     return body

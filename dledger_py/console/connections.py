@@ -107,6 +107,8 @@ class Reader(Admin):
     """
 
     connections: ConsoleConnections = field(kw_only=True)
+    unpooled: Admin = field(kw_only=True)
+    """A plain `Admin` with the same credentials."""
 
     async def _ask[HeaderT: Header | None](
         self,
@@ -140,3 +142,15 @@ class Reader(Admin):
     ) -> tuple[StableAddressState, ...]:
         """Check the stable addresses like `health`, but reuse existing responses."""
         return await self._stable_address_states(name_servers, members)
+
+    async def _stable_address_state(
+        self, address: str, members: Sequence[MemberState]
+    ) -> StableAddressState:
+        """Check a stable address, which fails immediately if it is marked as unresponsive.
+
+        An open connection stays with its member, so only a new one shows what a client reaches.
+        """
+        state = await super()._stable_address_state(address, members)
+        if state.failure is None:
+            return await self.unpooled._stable_address_state(address, members)
+        return state

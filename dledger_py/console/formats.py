@@ -1,22 +1,37 @@
 """Formats numbers, times, errors and URLs for pages."""
 
+import hashlib
 import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Final
 from urllib.parse import unquote, urlencode
 
+from dledger_py.admin import UnknownName
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoRoute, ResponseError
 from dledger_py.remoting.commands.job_ids import JobId
+from dledger_py.remoting.commands.system_topics import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.values.counts import format_count
 from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
 
 NO_VALUE: Final = "\N{EN DASH}"
 
+STAGING_LABELS: Final = {
+    SCHEDULE_TOPIC: "Delayed",
+    TIMER_TOPIC: "Delayed",
+    HALF_TOPIC: "Transactional",
+}
+"""The kind of message that waits in each of these system topics."""
+
 # Matches control characters other than tabs and line endings, and bidirectional text controls.
 _HIDDEN: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+# Matches the code before a server's remark, which other errors quote.
+_RESPONSE_CODE: Final = re.compile(
+    r"((the server|\S+) responded with )?code -?[0-9]+( \([A-Z_]+\))?: "
+)
 
 
 def link(path: str, /, **fields: object) -> str:
@@ -36,6 +51,11 @@ def queue_link(path: str, queue: Queue, /, **fields: object) -> str:
 def dead_letter_id(queue: Queue, offset: int) -> str:
     """Return the job id of the message at an offset of a dead-letter queue."""
     return str(JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset))
+
+
+def fingerprint(record: object) -> str:
+    """Return a short text by which a form recognises that a record has not changed."""
+    return hashlib.blake2s(repr(record).encode(errors="replace"), digest_size=8).hexdigest()
 
 
 def number(value: float | None) -> str:
@@ -94,11 +114,13 @@ def reason(error: Exception) -> str:
     """Format an error as a sentence, without the hint for programmers."""
     if isinstance(error, NoRoute) and "does not exist" in str(error):
         return f"There is no topic “{error.topic}”."
-    text = str(error.args[0]) if error.args else ""
+    text = _RESPONSE_CODE.sub("", str(error.args[0])) if error.args else ""
     if isinstance(error, ResponseError) and error.remark:
         text = error.remark.removeprefix("access denied: ")
     if text.partition(" ")[0].isalpha():  # Do not capitalise a name such as n1.
         text = text[0].upper() + text[1:]
+    if isinstance(error, UnknownName) and error.hint.startswith("did you mean"):
+        return f"{text}. D{error.hint[1:]}"
     return text.rstrip(".") + "."
 
 
@@ -114,4 +136,5 @@ FILTERS: Final[Mapping[str, Callable[..., str]]] = {
     "moment": moment,
     "visible": visible,
     "unquote": unquote,
+    "fingerprint": fingerprint,
 }

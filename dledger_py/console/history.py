@@ -8,6 +8,7 @@ from attrs import define, field
 
 from dledger_py.admin import GroupProgress, QueueLag
 from dledger_py.console.summaries import GroupSummary
+from dledger_py.console.timeline import Timeline
 
 RETENTION_S: Final = 900
 SAMPLE_INTERVAL_S: Final = 5
@@ -71,6 +72,8 @@ class History:
     stored: Series = field(factory=Series)
     delivered: Series = field(factory=Series)
     lags: dict[str, LagHistory] = field(factory=dict)
+    timelines: dict[str, Timeline] = field(factory=dict)
+    """The timeline of each broker group."""
 
     def watch(self, group: str) -> LagHistory:
         """Start sampling this consumer group.

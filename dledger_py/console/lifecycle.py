@@ -11,6 +11,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.admin import Admin
+from dledger_py.admin.message_states import original_topic
 from dledger_py.admin.messages import lookups
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client import Message
@@ -73,10 +74,14 @@ class _Search:
     message: Message
     lifecycle: Lifecycle = field(factory=Lifecycle)
 
+    @property
+    def topic(self) -> str:
+        return original_topic(self.message)
+
     async def run(self) -> None:
         message, lifecycle = self.message, self.lifecycle
-        is_copy = message.queue.topic != message.topic
-        original = (*await self._copies(message.topic), message)[0] if is_copy else message
+        is_copy = message.queue.topic != self.topic
+        original = (*await self._copies(self.topic), message)[0] if is_copy else message
         self._add_copy(original, "Stored", "good")
         with self._recording_gaps():
             lifecycle.tracks = (await lookups.tracks(self.admin, original))[: GROUPS_MAX + 1]
@@ -91,7 +96,7 @@ class _Search:
         await map_concurrently(groups, self._add_failures)
 
     async def _add_failures(self, group: str) -> None:
-        retry_topic, original_topic = RETRY_PREFIX + group, self.message.topic
+        retry_topic, original_topic = RETRY_PREFIX + group, self.topic
         # This name is ambiguous. It could also be the pull retry topic of a consumer group named
         # `<group>_<topic>`.
         ambiguous_topic = f"{retry_topic}_{original_topic}"

@@ -1,5 +1,6 @@
 """A page request, with its fields and user, and helpers for building the response."""
 
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -19,7 +20,9 @@ from dledger_py.console.checks import Rejected
 from dledger_py.console.cluster_status import ClusterStatus
 from dledger_py.console.formats import link
 from dledger_py.console.sessions import LoginSessions
+from dledger_py.console.submissions import Submission
 from dledger_py.console.viewer import Viewer
+from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.values.counts import parse_count
 
 log = structlog.get_logger()
@@ -28,6 +31,7 @@ log = structlog.get_logger()
 FIELD_CHARACTERS_MAX: Final = 1024
 NUMBER_MAX: Final = 10**18  # An offset plus a count still fits in the protocol's 64 bits.
 ROWS_MAX: Final = 50
+LONG_CHANGES_MAX: Final = 4  # This limits the load that one user can put on the cluster.
 
 
 @frozen(kw_only=True)
@@ -58,6 +62,10 @@ class PageRequest:
     is_read_only: bool = False
     cluster_status: ClusterStatus | None = None
     """The cluster status, or None if the user is not permitted to see the cluster's servers."""
+    notice: str = ""
+    """The message for this page or, if the response is a redirect, for the next one."""
+    submission: Submission | None = None
+    """The change that a posted form makes."""
 
     @property
     def is_refresh(self) -> bool:
@@ -118,17 +126,23 @@ class PageRequest:
             ctx=self,
             cluster_status=self.cluster_status,
             missing=describe_missing(missing_so_far()),
-            token=self.sessions.token_of(self.cookie),
-            notice="" if self.is_refresh else self.sessions.pop_notice(self.cookie),
+            token=self.sessions.new_token(self.cookie),
             now_ms=time.time() * 1000,
             **values,
         )
         return HTMLResponse(html.encode(errors="replace"), status)
 
     def redirect(self, address: str, notice: str = "") -> Response:
-        if notice:
-            self.sessions.set_notice(self.cookie, notice)
+        self.notice = notice or self.notice
         return RedirectResponse(address, 303)
+
+    def start_long_change(self, activity: str) -> ProgressReporter:
+        """Free this change from the request's time limit, and show its progress to the user."""
+        assert self.submission is not None
+        if len(self.viewer.submissions.long_changes) >= LONG_CHANGES_MAX:
+            raise Rejected("Too many changes are in progress. Wait for one to finish.", 409)
+        self.submission.become_long(activity)
+        return self.submission.tally
 
     @contextmanager
     def audit_change(self, action: str, **log_fields: object) -> Iterator[dict[str, object]]:
@@ -150,6 +164,11 @@ class PageRequest:
 
 def _number(name: str, text: str) -> int:
     try:
-        return parse_count(text, most=NUMBER_MAX)
+        return parse_count(_ungrouped(text), most=NUMBER_MAX)
     except ValueError as error:
         raise Rejected(f"The field “{name}”: {error}.") from None
+
+
+def _ungrouped(text: str) -> str:
+    """Remove the commas from an offset that was copied from a page, such as `1,200`."""
+    return text.replace(",", "") if re.fullmatch(r"[0-9]{1,3}(,[0-9]{3})+", text) else text

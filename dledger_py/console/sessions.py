@@ -70,9 +70,17 @@ class LoginSessions:
         if cookie in self._signed_in:
             self._signed_in.pop(cookie)[0].close()
 
-    def token_of(self, cookie: str) -> str:
-        """Return the token that this browser's forms must contain."""
-        return hmac.new(self._key, cookie.encode(), "sha256").hexdigest()
+    def new_token(self, cookie: str) -> str:
+        """Return the token for the forms of one page in this browser."""
+        return self._token(cookie, secrets.token_hex(8))
+
+    def is_valid_token(self, cookie: str, token: str) -> bool:
+        expected = self._token(cookie, token.partition(".")[0])
+        return hmac.compare_digest(token.encode(), expected.encode())
+
+    def _token(self, cookie: str, page_id: str) -> str:
+        signature = hmac.new(self._key, f"{page_id}.{cookie}".encode(), "sha256")
+        return f"{page_id}.{signature.hexdigest()}"
 
     def set_notice(self, cookie: str, text: str) -> None:
         """Store a message to show on this browser's next page."""

@@ -17,6 +17,7 @@ from dledger_py.client.errors import ClientError
 from dledger_py.console import summaries
 from dledger_py.console.viewer import Viewer
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
+from dledger_py.remoting.commands.system_topics import TRACE_TOPIC
 
 GROUPS_MAX: Final = 100  # Each consumer group needs one request to every broker group.
 TOTALS_CACHE_S: Final = 10.0
@@ -77,6 +78,6 @@ async def locate(admin: Admin, id_or_key: str, topic: str) -> Locations | None:
     with trio.move_on_after(LOCATE_TIMEOUT_S), suppress(ClientError):
         found = await message_states.locate(admin, id_or_key, topic=topic or None)
         # A trace has the id and the keys of the message that it describes.
-        wanted = (m for m in found.messages if topic or not summaries.is_system_topic(m.topic))
+        wanted = (m for m in found.messages if topic or m.topic != TRACE_TOPIC)
         return evolve(found, messages=tuple(wanted))
     return None

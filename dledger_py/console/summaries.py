@@ -17,23 +17,11 @@ from dledger_py.remoting.commands.lite_admin import ParentTopicInfo
 from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
 from dledger_py.remoting.commands.quotas import QuotaStatus
+from dledger_py.remoting.commands.routes import ClusterInfo
 from dledger_py.remoting.commands.system_groups import is_system_group
+from dledger_py.remoting.commands.system_topics import is_reserved_everywhere, is_system_topic
 from dledger_py.remoting.commands.topic_prefixes import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.remoting.wire.codes import ResponseCode
-
-# These names are hard-coded, because no request lists all the names that RocketMQ reserves.
-SYSTEM_TOPIC_PREFIXES: Final = ("rmq_sys_", "RMQ_SYS_")
-SYSTEM_TOPICS: Final = frozenset(
-    {
-        "BenchmarkTest",
-        "CHECKPOINT_TOPIC",
-        "OFFSET_MOVED_EVENT",
-        "SCHEDULE_TOPIC_XXXX",
-        "SELF_TEST_TOPIC",
-        "TBW102",
-        "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
 
 BLOCKED_TOPICS_MAX: Final = 5
 """The number of lagging topics in which a group's page looks for blocked message groups."""
@@ -102,24 +90,29 @@ class GroupSummary:
         return sorted(topic for topic in names if not topic.startswith(RETRY_PREFIX))
 
 
-def is_system_topic(name: str) -> bool:
-    """Check whether a name is reserved in every cluster."""
-    return name in SYSTEM_TOPICS or name.startswith(SYSTEM_TOPIC_PREFIXES)
+def is_reserved(name: str, info: ClusterInfo) -> bool:
+    """Check whether a broker group treats this name as that of a system topic."""
+    return (
+        is_reserved_everywhere(name)
+        or name in (info.lost_groups or ())
+        or any(
+            is_system_topic(name, cluster=cluster, broker=broker)
+            for cluster, brokers in info.cluster_addr_table.items()
+            for broker in brokers
+        )
+    )
 
 
 async def topic_names(admin: Admin) -> dict[str, list[str]]:
     """Return the topic names, grouped by kind."""
     info = await admin.cluster_info()
-    reserved = set(info.lost_groups or ())
-    for cluster, brokers in info.cluster_addr_table.items():
-        reserved |= {cluster, f"{cluster}_REPLY_TOPIC", *brokers}
     kinds: dict[str, list[str]] = {"application": [], "retry": [], "dead-letter": [], "system": []}
     for name in sorted(await admin.topic_list(), key=str.lower):
         if name.startswith(RETRY_PREFIX):
             kinds["retry"].append(name)
         elif name.startswith(DEAD_LETTER_PREFIX):
             kinds["dead-letter"].append(name)
-        elif name in reserved or is_system_topic(name):
+        elif is_reserved(name, info):
             kinds["system"].append(name)
         else:
             kinds["application"].append(name)

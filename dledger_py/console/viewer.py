@@ -9,7 +9,8 @@ Invariants:
 
 import secrets
 import ssl
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 from typing import Any, Final, cast
@@ -17,7 +18,7 @@ from typing import Any, Final, cast
 import trio
 from attrs import evolve
 
-from dledger_py.admin import Admin, NameServerState
+from dledger_py.admin import Admin, Event, NameServerState
 from dledger_py.admin.health.health import evaluate_health
 from dledger_py.admin.health.site_health import read_sites
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
@@ -29,11 +30,14 @@ from dledger_py.client.transport.pool import Pool
 from dledger_py.console.cluster_status import ClusterStatus
 from dledger_py.console.connections import ConsoleConnections, Reader
 from dledger_py.console.history import RETENTION_S, SAMPLE_INTERVAL_S, History
+from dledger_py.console.submissions import Submissions
 from dledger_py.console.summaries import group_summary
+from dledger_py.console.timeline import Timeline
 from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 
 STATUS_TIMEOUT_S: Final = 1.0  # After this timeout, a server is marked as unresponsive.
 STATUS_CACHE_S: Final = 1.0
+EVENTS_CACHE_S: Final = 4.0  # This is less than the interval between samples.
 READ_TIMEOUT_S: Final = 5.0
 CHANGE_TIMEOUT_S: Final = 15.0
 
@@ -64,11 +68,16 @@ class Viewer:
         self._pool = Pool(nursery, credentials=credentials, tls=tls)
         connections = ConsoleConnections(self._pool, nursery)
         self.reader = Reader(
-            name_servers, READ_TIMEOUT_S, connections=connections, **self._security
+            name_servers,
+            READ_TIMEOUT_S,
+            connections=connections,
+            unpooled=Admin(name_servers, STATUS_TIMEOUT_S, **self._security),
+            **self._security,
         )
         self.short_timeout_reader = evolve(self.reader, timeout_s=STATUS_TIMEOUT_S)
         self.admin = Admin(name_servers, CHANGE_TIMEOUT_S, **self._security)
         self.history = History()
+        self.submissions = Submissions()
         self.last_request_s = -inf
         """The time of the user's last page request."""
         self._responses: dict[str, tuple[float, Hashable, object, Mapping[str, str]]] = {}
@@ -130,6 +139,26 @@ class Viewer:
         """
         return await self.get_cached("cluster_status", STATUS_CACHE_S, self._query_status)
 
+    async def events(self, cluster_status: ClusterStatus) -> Sequence[Event] | None:
+        """Return the members' events and add them to the timelines, or return None on failure.
+
+        They are cached until the leader or a member's state changes.
+        """
+        version = tuple(
+            (group.leader, group.term, group.voters_ready) for group in cluster_status.health.groups
+        )
+        try:
+            events = await self.get_cached(
+                "events", EVENTS_CACHE_S, self.short_timeout_reader.events, version
+            )
+        except ClientError:
+            return None  # The cluster status already shows the reason.
+        for group in cluster_status.groups:
+            own = (event for event in events if event.broker_name == group.name)
+            timeline = self.history.timelines.setdefault(group.name, Timeline())
+            timeline.update(own, group.members, time.time() * 1000)
+        return events
+
     async def _query_status(self) -> ClusterStatus:
         name_servers = await self.short_timeout_reader.name_server_states()
         if any(server.info for server in name_servers):
@@ -173,11 +202,12 @@ class Viewer:
         await self._pool.close()
 
     async def _sample_once(self) -> None:
-        if (
-            "cluster_status" in self._responses
-        ):  # If there is no cached status, the last request was denied.
-            with suppress(ClientError):
-                await self.get_cached("cluster_status", SAMPLE_INTERVAL_S / 2, self._query_status)
+        # If there is no cached status, the last request was denied.
+        if "cluster_status" in self._responses:
+            with suppress(ClientError), partial_results():
+                age_s_max = SAMPLE_INTERVAL_S / 2
+                status = await self.get_cached("cluster_status", age_s_max, self._query_status)
+                await self.events(status)
         for group, lags in list(self.history.lags.items()):
             try:
                 summary = await group_summary(self.reader, group)

@@ -168,9 +168,9 @@ async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path
         root, ada = await signed_in(visitor.port, "root"), await signed_in(visitor.port, "ada")
 
         assert "letters, digits" in (await preview(root, "/user/create", name=MARKUP)).text
-        page = await preview(root, "/user/create", name="shop")
+        page, other_tab = [await preview(root, "/user/create", name="shop") for _ in range(2)]
         (first,) = re.findall(r"Secret key (\w+)", (await confirm(root, "/user/create", page)).text)
-        assert 409 == (await confirm(root, "/user/create", page)).status
+        assert 409 == (await confirm(root, "/user/create", other_tab)).status
         page = await change(ada, "/user/secret", name="shop")
         (secret,) = re.findall(r"Secret key (\w+)", page.text)
         assert 1 == page.body.count(secret.encode())

@@ -11,7 +11,7 @@ from dledger_py.admin import job_actions, jobs
 from dledger_py.admin.messages import dead_letters
 from dledger_py.client import connect
 from dledger_py.console.formats import link
-from dledger_py.console.pages import dead_letters as dead_letter_pages
+from dledger_py.console.pages import dead_letter_selection
 from dledger_py.console.pages import jobs as job_pages
 from dledger_py.worker import Worker
 from tests.admin.task_bodies import celery, django
@@ -27,7 +27,7 @@ RETRYING, SCHEDULED, DEAD = (
 )
 
 
-async def add_jobs(admin, visitor, *, retrying=0, scheduled=0, dead=0, **keys):
+async def add_jobs(admin, visitor, *, retrying=0, scheduled=0, dead=0, expected="", **keys):
     """Add jobs with bodies such as `dead-0`, and wait until the group's page counts them."""
     async with connect(admin.name_servers, timeout_s=30, **keys) as client:
         for state, count in {"retrying": retrying, "dead": dead, "scheduled": scheduled}.items():
@@ -44,7 +44,9 @@ async def add_jobs(admin, visitor, *, retrying=0, scheduled=0, dead=0, **keys):
                         message.reject(error)
                     else:
                         message.nack(retry_after=3600, reason=error)
-    await visitor.wait_for(DEAD, f"Retrying {retrying} Scheduled {scheduled} Dead {dead}")
+    await visitor.wait_for(
+        DEAD, expected or f"Retrying {retrying} Scheduled {scheduled} Dead {dead}"
+    )
 
 
 def links(page, label):
@@ -114,7 +116,7 @@ async def test_jobs_are_listed_in_pages_and_shown_as_text(monkeypatch):
     async with open_orders() as (visitor, admin):
         assert "There are no dead letters" in (await visitor.get(DEAD)).text
         await add_jobs(admin, visitor, retrying=3, scheduled=3, dead=3)
-        assert [RETRYING, SCHEDULED, DEAD] == links(await visitor.get(GROUP), "Show")
+        assert [RETRYING, SCHEDULED, DEAD] == links(await visitor.get(GROUP), "3<")
 
         opened = {}
         for state, path in {"retrying": RETRYING, "scheduled": SCHEDULED, "dead": DEAD}.items():
@@ -153,14 +155,14 @@ async def test_waiting_jobs_are_run_cancelled_and_purged_after_previews(changes)
     async with open_orders() as (visitor, admin):
         await add_jobs(admin, visitor, retrying=3, scheduled=2, dead=1)
         run = links(await visitor.get(RETRYING), "Run now")[0]
-        page = await visitor.get(run)
+        page, other_tab = await visitor.get(run), await visitor.get(run)
         assert f"Tag {MARKUP} Body retrying-" in page.text
         assert ("delivered to billing now" in page.text, b"<i>" in page.body) == (True, False)
         await visitor.wait_for(RETRYING, "Retrying 3")
         done = await follow(visitor, await confirm(visitor, "/group/run", page))
         assert "The job is ready to run" in done.text
         await visitor.wait_for(GROUP, "Ready 1 In flight 0 Retrying 2")
-        assert "is not waiting" in (await confirm(visitor, "/group/run", page)).text
+        assert "is not waiting" in (await confirm(visitor, "/group/run", other_tab)).text
 
         page = await visitor.get(links(await visitor.get(SCHEDULED), "Cancel")[0])
         assert "dropped for every consumer group of Orders" in page.text
@@ -183,7 +185,7 @@ async def test_waiting_jobs_are_run_cancelled_and_purged_after_previews(changes)
 
 async def test_dead_letters_are_resent_once_or_discarded(monkeypatch):
     monkeypatch.setattr(job_pages, "PAGE_JOBS", 2)
-    monkeypatch.setattr(dead_letter_pages, "BATCH_MAX", 2)
+    monkeypatch.setattr(dead_letter_selection, "PAGE_JOBS_MAX", 2)
     async with open_orders() as (visitor, admin):
         await add_jobs(admin, visitor, dead=5)
         hint = await follow(visitor, await visitor.get("/group/discard?group=billing"))
@@ -200,17 +202,19 @@ async def test_dead_letters_are_resent_once_or_discarded(monkeypatch):
         assert 2 == sum(queue.text.count("Discarded") for queue in queues)
 
         resent = links(done, "dead-")[0]
-        page = await visitor.get(*links(done, "Resend all"))
-        assert "only the newest" in page.text
-        for notice in ("Resent 2 dead letters.", "Resent 0 dead letters. Skipped 2"):
-            done = await follow(visitor, await confirm(visitor, "/group/resend", page))
-            assert (True, 1) == (notice in done.text, len(links(done, "dead-")))
-        await visitor.wait_for(GROUP, "Ready 2 In flight")
+        with monkeypatch.context() as patch:
+            patch.setattr(dead_letter_selection, "PREVIEW_S_MAX", 0)
+            page = await visitor.get(*links(done, "Resend all"))
+        assert "Resend at least 2 dead letters" in page.text
+        await add_jobs(admin, visitor, dead=1, expected="Dead 4")
+        done = await follow(visitor, await confirm(visitor, "/group/resend", page))
+        assert ("Resent 3 dead letters." in done.text, len(links(done, "dead-"))) == (True, 1)
+        await visitor.wait_for(GROUP, "Ready 3 In flight")
 
         monkeypatch.setattr(dead_letters, "SEARCH_TIMEOUT_S", 0)  # Only the mark is found.
         letter = await follow(visitor, await visitor.get(resent))
         await visitor.submit(*links(letter, "Resend again"))
-        await visitor.wait_for(GROUP, "Ready 3 In flight")
+        await visitor.wait_for(GROUP, "Ready 4 In flight")
 
 
 @pytest.mark.parametrize("is_enforcing", [False, True])

@@ -36,6 +36,8 @@ SPANNING = {
     "/group/reset?group=billing&topic=Both&to=oldest": "broker-a",
     "/group/unsubscribe?group=billing&topic=Both": "loses its offsets",
     "/group/resend?topic=%25DLQ%25billing&broker=broker-a&queue=0&offset=0": "",
+    "/groups/jobs?state=retrying": "by group",
+    "/group/resend?group=billing&all=1": "after this preview",
     "/group/jobs?group=billing&state=dead": "Newest first",
     "/group/job?group=billing&id=broker-b:Both:p0.0.1.1": "",
     "/group/run?group=billing&id=broker-b:Both:p0.0.1.1": "",
@@ -69,7 +71,7 @@ ANSWERED_BY_FOLLOWERS = (
 NOT_SPANNING = {
     # These show each broker group with its own state, or concern only one.
     *("/consensus", "/consensus/transfer", "/consensus/add", "/consensus/remove"),
-    "/servers",
+    *("/servers", "/progress"),
     "/{unknown:path}",
 }
 

@@ -91,7 +91,7 @@ async def test_invalid_form_fields_are_explained():
             assert page.status < 500, (path, fields, page.text)
             assert b"<i>" not in page.body
         page = await visitor.submit("/topic/send", topic="no blanks", body="what was typed")
-        assert (400, True) == (page.status, "what was typed" in page.text)
+        assert (409, True) == (page.status, "what was typed" in page.text)
 
 
 @pytest.mark.not_awkward("follower", reason="it needs a broker group of one member")
@@ -107,7 +107,7 @@ async def test_foreign_hosts_and_cross_site_forms_are_rejected(changes):
             assert status == page.status
             assert "default-src 'none'" in page.headers["Content-Security-Policy"]
         form = page.fields | {"topic": "Orders", "body": "x"}
-        for path in app.FORMS:
+        for path in app.FORMS.keys() - {"/sign-out"}:  # Without a session, that does nothing.
             assert 403 == (await Visitor(visitor.port).post(path, form)).status
         assert 403 == (await visitor.post("/topic/send", form, Origin="http://other.test")).status
         assert 413 == (await visitor.post("/topic/send", form | {"body": "x" * 300_000})).status
@@ -146,6 +146,7 @@ async def test_each_user_can_view_and_change_only_what_its_policies_allow(
         await admin.wait_applied()
         assert 303 == (await ada.get("/topic?name=Orders")).status
         same_cookie = Visitor(visitor.port, root.cookie)
+        assert 403 == (await root.post("/sign-out", {"token": "forged"})).status
         await root.post("/sign-out", (await root.get("/")).fields)
         assert 303 == (await same_cookie.get("/")).status
 

@@ -45,7 +45,7 @@ async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
             await client.send("Orders", b"new")
 
         figures = "Ready 3 In flight 0 Retrying 1 Blocked 0 Scheduled 1 Dead 1"
-        await visitor.wait_for("/group?name=billing", re.sub(r"( 1)", r"\1 Show", figures))
+        await visitor.wait_for("/group?name=billing", figures)
         assert re.search(
             f"{figures} Oldest ready \\d+ sec.* billing", (await visitor.get("/")).text
         )

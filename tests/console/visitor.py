@@ -53,6 +53,15 @@ class Visitor:
         return await trio.to_thread.run_sync(self._request, "GET", path, None, headers)
 
     async def post(self, path, fields, **headers):
+        """Post a form. If the change is a long one, wait for its outcome."""
+        page = await self.start(path, fields, **headers)
+        if (address := page.headers.get("Location", "")).startswith("/progress"):
+            while (await self.get(address, **{"X-Refresh": "1"})).status == 200:
+                pass  # The console holds each of these requests for a while.
+            return await self.get(address)
+        return page
+
+    async def start(self, path, fields, **headers):
         body = urlencode(fields)
         return await trio.to_thread.run_sync(self._request, "POST", path, body, headers)
 

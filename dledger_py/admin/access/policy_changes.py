@@ -38,7 +38,8 @@ def plan_change(
     removed: Collection[PolicyEntry] = (),
 ) -> PolicyChange:
     """Plan a change of one user's entries. **Raises** ValueError if an added entry is invalid."""
-    entries = [_with_existing_denials(entry, stored) for entry in added]
+    kept = [entry for entry in stored if entry not in removed]
+    entries = [_with_existing_denials(entry, kept) for entry in added]
     keys = {entry.key for entry in (*entries, *removed)}
     costs: list[Cost] = []
     for before in versions(stored):
@@ -86,7 +87,7 @@ def versions(stored: StoredEntries) -> list[list[PolicyEntry]]:
     return [*versions, list(stored)] if can_have_all else versions
 
 
-def _with_existing_denials(entry: PolicyEntry, stored: StoredEntries) -> PolicyEntry:
+def _with_existing_denials(entry: PolicyEntry, stored: Iterable[PolicyEntry]) -> PolicyEntry:
     (rule,) = _rules([entry])
     entry = evolve(entry, resource=rule.resource)
     for existing in _rules(other for other in stored if other.key == entry.key):

@@ -24,7 +24,7 @@ from dledger_py.admin.requests.requester import (
     preferred_address,
 )
 from dledger_py.client import Message, Queue
-from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.client.errors import AccessDenied, ClientError, ResponseError
 from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 from dledger_py.remoting.commands.progress import QueryConsumeQueue, QueueEntries
 from dledger_py.remoting.commands.queries import ViewMessage
@@ -136,7 +136,25 @@ async def message_at(admin: BaseAdmin, queue: Queue, offset: int) -> Message:
 
     **Raises** UnknownName if there is no message at that offset.
     """
+    return await _message_at(admin, await address_of(admin, queue.broker), queue, offset)
+
+
+async def messages_at(
+    admin: BaseAdmin, queue: Queue, offsets: Sequence[int]
+) -> Sequence[Message | ClientError]:
+    """Return the result or the error of `message_at` for each offset."""
     address = await address_of(admin, queue.broker)
+
+    async def read_one(offset: int) -> Message | ClientError:
+        try:
+            return await _message_at(admin, address, queue, offset)
+        except ClientError as error:
+            return error
+
+    return await map_concurrently(offsets, read_one)
+
+
+async def _message_at(admin: BaseAdmin, address: str, queue: Queue, offset: int) -> Message:
     for entry in await _list_entries(admin, address, queue, offset, 1):
         message = await _view(admin, address, queue.broker, entry.position)
         if message is not None and message.queue_offset == offset:

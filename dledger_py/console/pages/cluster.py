@@ -9,12 +9,11 @@ from starlette.responses import Response
 from dledger_py.admin import Event
 from dledger_py.admin.health.health import LAG_ENTRIES_MAX
 from dledger_py.admin.records import raft_states
-from dledger_py.client.errors import ClientError
 from dledger_py.console import charts, states
 from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.timeline import Timeline
 
-EVENTS_CACHE_S: Final = 5.0
 DAY_LONG_WARNING_KEYS: Final = (
     "tls.certificate_expiring",
     "retention.deleted_unread",
@@ -26,7 +25,7 @@ SPANS_S: Final = {"all": None, "day": 86400, "hour": 3600, "5 minutes": 300}
 async def overview(ctx: PageRequest) -> Response:
     if ctx.cluster_status is None:
         return ctx.show("by_name")
-    events = await _events(ctx, ctx.cluster_status)
+    events = await ctx.viewer.events(ctx.cluster_status) or ()
     return ctx.show(
         "overview",
         history=ctx.viewer.history,
@@ -40,11 +39,12 @@ async def consensus(ctx: PageRequest) -> Response:
     cluster_status = await ctx.viewer.cluster_status()
     span = ctx.choice("span", list(SPANS_S))
     selected_group = ctx.text("broker", "")
-    events = await _events(ctx, cluster_status)
+    is_readable = await ctx.viewer.events(cluster_status) is not None
+    timelines = ctx.viewer.history.timelines if is_readable else {}
     return ctx.show(
         "consensus",
         sections=[
-            _section(group, events, SPANS_S[span])
+            _section(group, timelines.get(group.name, Timeline()), SPANS_S[span])
             for group in (
                 [cluster_status.group(selected_group)] if selected_group else cluster_status.groups
             )
@@ -73,14 +73,8 @@ def active_warnings(events: Sequence[Event], cluster_status: ClusterStatus) -> l
     return [warning for warning in latest_events.values() if warning.key != "consumer.resumed"]
 
 
-def _section(
-    group: BrokerGroupStatus, events: Sequence[Event], span_s: int | None
-) -> dict[str, object]:
-    group_events = [
-        event
-        for event in events
-        if event.broker_name == group.name and event.key.startswith(("leader.", "member.", "site."))
-    ]
+def _section(group: BrokerGroupStatus, timeline: Timeline, span_s: int | None) -> dict[str, object]:
+    group_events = timeline.events
     times_ms = [time.time() * 1000, *(event.at_ms for event in group_events)]
     end_ms = max(times_ms)
     begin_ms = end_ms - span_s * 1000 if span_s else min(times_ms)
@@ -103,19 +97,6 @@ def _section(
         },
         "begin_ms": begin_ms,
         "end_ms": end_ms,
+        "complete_since_ms": timeline.complete_since_ms,
         "events": [event for event in group_events if event.at_ms >= begin_ms],
     }
-
-
-async def _events(ctx: PageRequest, cluster_status: ClusterStatus) -> Sequence[Event]:
-    """Return recent events. They are cached until the leader or a member's state changes."""
-    viewer = ctx.viewer
-    version = tuple(
-        (group.leader, group.term, group.voters_ready) for group in cluster_status.health.groups
-    )
-    try:
-        return await viewer.get_cached(
-            "events", EVENTS_CACHE_S, viewer.short_timeout_reader.events, version
-        )
-    except ClientError:
-        return ()  # The cluster status already shows the reason.

@@ -47,7 +47,7 @@ async def form(ctx: PageRequest) -> Response:
         for broker, old in editor.stored.by_broker.items()
         for warning in _warnings(old, new[broker])
     ]
-    return editor.preview([], [*map(str, costs), *dict.fromkeys(warnings)])
+    return editor.preview([], costs, [*dict.fromkeys(warnings)])
 
 
 async def save(ctx: PageRequest) -> Response:

@@ -5,6 +5,7 @@ from starlette.responses import Response
 
 from dledger_py.admin import Admin, UnknownName, groups
 from dledger_py.admin.costs import unfinished
+from dledger_py.admin.costs.check import Consequence
 from dledger_py.admin.definitions import stored_settings
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.admin.requests.requester import preferred_address
@@ -12,7 +13,7 @@ from dledger_py.console import summaries
 from dledger_py.console.formats import counted, link
 from dledger_py.console.history import largest_first
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.forms import confirm
+from dledger_py.console.pages.forms import confirm, require_consent
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.settings import GROUP_SETTINGS, summarise
 from dledger_py.remoting.commands.statistics import ConsumerConnections
@@ -62,8 +63,6 @@ async def group(ctx: PageRequest) -> Response:
 async def preview_unsubscribing(ctx: PageRequest) -> Response:
     group, topic = ctx.text("group"), ctx.text("topic")
     count = await _unsubscribe(ctx.viewer.admin, group, topic, dry_run=True)
-    addresses = [*map(preferred_address, await ctx.viewer.admin.broker_groups())]
-    costs = await unfinished.of_unsubscribing(ctx.viewer.admin, addresses, group, topic)
     return confirm(
         ctx,
         title=f"Unsubscribe {group} from {topic}",
@@ -71,10 +70,8 @@ async def preview_unsubscribing(ctx: PageRequest) -> Response:
             f"{group} loses its offsets and pop retries in {topic}.",
             f"Retention stops waiting for {counted(count, 'message')} that it has not consumed.",
         ],
-        warnings=[
-            *map(str, costs),
-            "If a consumer subscribes to the topic again, it starts as a new group does.",
-        ],
+        costs=await _costs_of_unsubscribing(ctx.viewer.admin, group, topic),
+        warnings=["If a consumer subscribes to the topic again, it starts as a new group does."],
         button="Unsubscribe",
         fields=[("group", group), ("topic", topic)],
         back=link("/group", name=group),
@@ -83,9 +80,15 @@ async def preview_unsubscribing(ctx: PageRequest) -> Response:
 
 async def unsubscribe(ctx: PageRequest) -> Response:
     group, topic = ctx.text("group"), ctx.text("topic")
+    require_consent(ctx, await _costs_of_unsubscribing(ctx.viewer.admin, group, topic))
     with ctx.audit_change("unsubscribe_group", group=group, topic=topic):
         await _unsubscribe(ctx.viewer.admin, group, topic, dry_run=False)
     return ctx.redirect(link("/group", name=group), f"{group} was unsubscribed from {topic}.")
+
+
+async def _costs_of_unsubscribing(admin: Admin, group: str, topic: str) -> list[Consequence]:
+    addresses = [*map(preferred_address, await admin.broker_groups())]
+    return await unfinished.of_unsubscribing(admin, addresses, group, topic)
 
 
 async def _unsubscribe(admin: Admin, group: str, topic: str, *, dry_run: bool) -> int:

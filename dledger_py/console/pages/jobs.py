@@ -9,7 +9,7 @@ from dledger_py.admin import Admin, groups, jobs
 from dledger_py.admin.messages.dead_letters import find_copies
 from dledger_py.client import Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
-from dledger_py.console import bodies, summaries
+from dledger_py.console import bodies, states, summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import dead_letter_id, link, queue_link
 from dledger_py.console.page_request import PageRequest
@@ -21,6 +21,19 @@ from dledger_py.remoting.wire.codes import ResponseCode
 PAGE_JOBS: Final = 25
 
 _STATES: Final = {state.key: state for state in jobs.LISTED_STATES}
+
+
+async def by_group(ctx: PageRequest) -> Response:
+    """List the consumer groups that have jobs in a state, or go to the jobs of the only one."""
+    state = _STATES[ctx.choice("state", list(_STATES))]
+    await ctx.viewer.cluster_status()  # Like the overview, this needs Get on the cluster.
+    totals = await states.totals(ctx.viewer) or states.Totals(by_group={}, group_count=0)
+    counts = ((group, of_group.total.of(state)) for group, of_group in totals.by_group.items())
+    rows = sorted((row for row in counts if row[1]), key=lambda row: (-row[1], row[0]))
+    uncounted = totals.group_count - len(totals.by_group)
+    if len(rows) == 1 and not uncounted and not ctx.is_refresh:
+        return ctx.redirect(link("/group/jobs", group=rows[0][0], state=state.key))
+    return ctx.show("jobs_by_group", state=state, page=ctx.slice(rows), uncounted=uncounted)
 
 
 async def listing(ctx: PageRequest) -> Response:

@@ -10,6 +10,8 @@ from attrs import frozen
 from starlette.responses import Response
 
 from dledger_py.admin import PartlyChanged
+from dledger_py.admin.costs import plans
+from dledger_py.admin.costs.check import Consequence
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.admin.definitions.stored_settings import StoredSettings
@@ -18,7 +20,7 @@ from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import reason
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.edited_fields import is_edited, shown_values
-from dledger_py.console.pages.forms import Field, Form
+from dledger_py.console.pages.forms import Field, Form, require_consent
 from dledger_py.console.settings import Setting, common_text, describe_value
 
 
@@ -50,7 +52,9 @@ class SettingsEditor:
         await definitions.check(self.ctx.viewer.admin, self.stored.plan(new))
         return new
 
-    def preview(self, effects: Sequence[str], warnings: Sequence[str]) -> Response:
+    def preview(
+        self, effects: Sequence[str], costs: Sequence[Consequence], warnings: Sequence[str]
+    ) -> Response:
         old, edited = self.stored.by_broker, self._edited()
         new = self._new_settings(edited)
         differences = [
@@ -62,6 +66,7 @@ class SettingsEditor:
             self.ctx,
             title=f"Change the settings of {self.stored.name}",
             effects=[*differences, *effects, f"The change applies to {', '.join(old)}."],
+            costs=costs,
             warnings=warnings,
             button="Save settings",
             extra_fields=[("edited", setting.key) for setting in edited],
@@ -116,6 +121,7 @@ async def apply_plan(ctx: PageRequest, plan: definitions.Plan) -> None:
     **Raises** PartlyChanged if some of several broker groups may have applied it.
     """
     await definitions.check(ctx.viewer.admin, plan)
+    require_consent(ctx, await plans.of_plan(ctx.viewer.admin, plan))
     try:
         await definitions.apply(ctx.viewer.admin, plan)
     except ClientError as error:

@@ -17,7 +17,14 @@ from dledger_py.console import storage, summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.forms import Field, Form, confirm, effects_and_warnings, wants_preview
+from dledger_py.console.pages.forms import (
+    Field,
+    Form,
+    confirm,
+    harmless_effects,
+    require_consent,
+    wants_preview,
+)
 from dledger_py.console.pages.settings_editor import SettingsEditor, apply_plan, field_for
 from dledger_py.console.settings import (
     READ_QUEUES,
@@ -46,16 +53,15 @@ async def creation_form(ctx: PageRequest) -> Response:
         return form.show(ctx, error)
     values = summarise(await _table(ctx), new)
     consequences = await plans.of_plan(ctx.viewer.reader, stored.plan(new))
-    notes, warnings = effects_and_warnings(consequences)
     return form.preview(
         ctx,
         title=f"Create the topic {stored.name}",
         effects=[
             f"The topic is created on {', '.join(new)}.",
             *(f"{label}: {value}" for label, value in values.items()),
-            *notes,
+            *harmless_effects(consequences),
         ],
-        warnings=warnings,
+        costs=consequences,
         button="Create topic",
     )
 
@@ -85,8 +91,8 @@ async def settings_form(ctx: PageRequest) -> Response:
     except (Rejected, ClientError) as error:
         return editor.form.show(ctx, error)
     old = editor.stored.by_broker
-    effects, warnings = effects_and_warnings(consequences)
-    warnings += [text for broker in old for text in _warnings(old[broker], new[broker])]
+    effects = harmless_effects(consequences)
+    warnings = [text for broker in old for text in _warnings(old[broker], new[broker])]
     removed = [
         f"{_queue_range(new[broker][READ_QUEUES.key], old[broker][READ_QUEUES.key])} on {broker}"
         for broker in old
@@ -94,7 +100,7 @@ async def settings_form(ctx: PageRequest) -> Response:
     ]
     if removed:
         effects.append(f"Consumers stop reading {', '.join(removed)}.")
-    return editor.preview(list(dict.fromkeys(effects)), list(dict.fromkeys(warnings)))
+    return editor.preview(list(dict.fromkeys(effects)), consequences, list(dict.fromkeys(warnings)))
 
 
 async def save(ctx: PageRequest) -> Response:
@@ -131,11 +137,9 @@ async def preview_deletion(ctx: PageRequest) -> Response:
         ctx,
         title=f"Delete the topic {name}",
         effects=effects,
-        warnings=[
-            *map(str, costs),
-            "The messages become unreachable, even if you create the topic again.",
-        ],
-        obstacle=_deletion_obstacle(name),
+        costs=costs,
+        warnings=["The messages become unreachable, even if you create the topic again."],
+        obstacle=await _deletion_obstacle(ctx, name),
         button="Delete topic",
         fields=[("name", name)],
         back=link("/topic", name=name),
@@ -144,8 +148,10 @@ async def preview_deletion(ctx: PageRequest) -> Response:
 
 async def delete(ctx: PageRequest) -> Response:
     admin, stored = ctx.viewer.admin, await _existing_topic(ctx)
-    if obstacle := _deletion_obstacle(stored.name):
+    if obstacle := await _deletion_obstacle(ctx, stored.name):
         raise Rejected(obstacle, 409)
+    addresses = [stored.addresses[broker] for broker in stored.by_broker]
+    require_consent(ctx, await unfinished.of_topic_deletion(admin, addresses, stored.name))
     clusters = (await admin.cluster_routes()).cluster_addr_table
     with ctx.audit_change("delete_topic", topic=stored.name):
         for cluster, brokers in clusters.items():
@@ -154,8 +160,8 @@ async def delete(ctx: PageRequest) -> Response:
     return ctx.redirect("/topics", f"The topic {stored.name} was deleted.")
 
 
-def _deletion_obstacle(topic: str) -> str:
-    if summaries.is_system_topic(topic):
+async def _deletion_obstacle(ctx: PageRequest, topic: str) -> str:
+    if summaries.is_reserved(topic, await ctx.viewer.reader.cluster_routes()):
         return f"{topic} is a system topic, so it cannot be deleted."
     if missing := missing_so_far():
         return (
@@ -184,6 +190,8 @@ async def _new_topic(ctx: PageRequest) -> tuple[StoredSettings, dict[str, Settin
     admin, name = ctx.viewer.admin, ctx.text("name", "")
     if not name:
         raise Rejected("Enter a name for the topic.")
+    if summaries.is_reserved(name, await admin.cluster_routes()):
+        raise Rejected(f"The name “{name}” is reserved for a system topic.")
     settings: Settings = plain(TopicConfig(topic_name=name))
     for setting in await _table(ctx):
         settings = setting.changed(settings, ctx.text(setting.key, setting.default))

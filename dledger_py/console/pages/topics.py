@@ -12,7 +12,7 @@ from dledger_py.admin.messages.dead_letters import find_copies, find_marks
 from dledger_py.admin.messages.queue_browser import ListedMessage
 from dledger_py.console import states, storage, summaries
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.dead_letters import BATCH_MAX
+from dledger_py.console.pages.dead_letter_selection import NAMED_MAX
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.settings import READ_QUEUES, summarise, topic_settings
 from dledger_py.remoting.commands.gaps import Gaps
@@ -47,7 +47,7 @@ async def topic(ctx: PageRequest) -> Response:
         settings=summarise(table, stored.by_broker),
         stored=stored_topic,
         quotas=await summaries.quotas_of(reader, "topic", name),
-        is_system=summaries.is_system_topic(name),
+        is_system=summaries.is_reserved(name, await reader.cluster_routes()),
         topic=summary,
         queues=ctx.slice([queue for queue in summary.queues if not queue.is_empty_level]),
         largest_queue_size=max((state.messages for state in summary.queues), default=0),
@@ -90,7 +90,7 @@ async def queue(ctx: PageRequest) -> Response:
         marks=await find_marks(reader, requested_queue, [row.offset for row in rows]) or {},
         older=older if has_older else None,
         newer=newer if state.count_from(end) else None,
-        resend_max=BATCH_MAX,
+        resend_max=NAMED_MAX,
     )
 
 

@@ -1,14 +1,18 @@
 // Fetches the page again and replaces its [data-live] parts. Pages also work without this script.
 const toggle = document.getElementById("refresh");
 const stale = document.getElementById("stale");
+const PAUSED = "It is not refreshed while text is selected.";
 let pressed = false; // Replacing a link between press and release would lose the click.
 
 toggle.hidden = false;
 onpointerdown = onpointerup = onpointermove = (event) => (pressed = event.buttons > 0);
 onpointercancel = () => (pressed = false);
 
-const isSuspended = () =>
-  !toggle.control.checked || pressed || document.hidden || !getSelection().isCollapsed;
+const isSuspended = () => !toggle.control.checked || pressed || document.hidden;
+
+// Replacing such a part would clear the text that the user is about to copy.
+const hasSelection = (part) =>
+  !getSelection().isCollapsed && getSelection().containsNode(part, true);
 
 function replace(part, fresh) {
   const links = [...part.querySelectorAll("a")];
@@ -31,13 +35,16 @@ async function refresh() {
   if (parts.some((part) => !page.getElementById(part.id))) {
     if (response.status >= 500) return page.getElementById("error").textContent;
     location.reload();
-  } else if (!isSuspended()) {
-    for (const part of parts) {
-      const fresh = page.getElementById(part.id);
-      if (!part.isEqualNode(fresh)) replace(part, fresh);
-    }
+    return "";
   }
-  return "";
+  if (isSuspended()) return "";
+  const changed = parts.filter((part) => !part.isEqualNode(page.getElementById(part.id)));
+  const isPaused = changed.some(hasSelection);
+  // The header's verdict stays current, but the time of the page does not.
+  for (const part of changed) {
+    if (!isPaused || part.id === "state") replace(part, page.getElementById(part.id));
+  }
+  return isPaused ? PAUSED : "";
 }
 
 async function tick() {
@@ -46,6 +53,7 @@ async function tick() {
     const text = `This page is out of date. ${reason}`;
     if (stale.textContent !== text) stale.textContent = text;
     stale.hidden = !reason;
+    stale.classList.toggle("paused", reason === PAUSED);
   }
   setTimeout(tick, 1000 * document.body.dataset.refresh);
 }

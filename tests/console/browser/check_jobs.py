@@ -71,7 +71,7 @@ def failure(text):
 
 def show(tab, state, expected):
     tab.open(GROUP, "Retrying")
-    tab.driver.find_element("css selector", f"[aria-label='Show {state} jobs']").click()
+    tab.driver.find_element("css selector", f"[aria-label$='show {state} jobs']").click()
     tab.wait_text(expected)
 
 

@@ -72,6 +72,32 @@ class Tab:
         self.wait(lambda: self.driver.find_element("xpath", path).click() is None)
         self.wait_text(expected)
 
+    def double_click(self, label, expected):
+        """Press a button twice, the second time when the console has received the first request.
+
+        The browser abandons the first request. A real second click races with its response, so the
+        first request is made with `fetch` here.
+        """
+        button = self.driver.find_element("xpath", f"//main//button[contains(., '{label}')]")
+        script = """
+            const [button, done] = arguments;
+            const body = new URLSearchParams(new FormData(button.form));
+            fetch(button.form.action, {method: "POST", body}).then(() => done());
+        """
+        self.driver.execute_async_script(script, button)
+        button.click()
+        self.wait_text(expected)
+
+    def paste(self, name, text):
+        self.driver.find_element("name", name).click()
+        self.driver.execute_cdp_cmd("Input.insertText", {"text": text})
+
+    def sign_in(self, user, secret):
+        self.driver.execute_cdp_cmd("Network.clearBrowserCookies", {})
+        self.open("/sign-in", "Secret key")
+        self.fill(user=user, secret=secret)
+        self.click("Sign in", "Sign out")
+
     def fill(self, **fields):
         for name, value in fields.items():
             field = self.driver.find_element("name", name)

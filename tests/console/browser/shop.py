@@ -26,9 +26,15 @@ ODD_BODIES = {
 
 @contextmanager
 def console_of(cluster):
+    with console_at(cluster.namesrv_address) as address_and_process:
+        yield address_and_process
+
+
+@contextmanager
+def console_at(name_server):
     """Yield the console's address, without a trailing slash, and its process."""
     command = [sys.executable, "-m", "dledger_py.console", "--listen", "0"]
-    command += ["-n", cluster.namesrv_address]
+    command += ["-n", name_server]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield process.stdout.readline().split()[1].rstrip("/"), process
