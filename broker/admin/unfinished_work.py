@@ -135,13 +135,15 @@ class _Survey:
     def _broadcasts(self, topic: str) -> dict[str, int]:
         """Return how many messages each broadcasting group has yet to pull.
 
-        A reset gives such a group offsets that nothing moves. Only a recorded subscription shows
-        that the offsets belong to clustering consumers.
+        A reset gives such a group offsets that nothing moves. Other broker groups copy them as a
+        subscription without a time, so only one with a time shows that there are clustering
+        consumers.
         """
         broker, lags = self.broker, {}
         for group in broker.client_table.consumer_groups_of(topic):
             online = broadcasters(broker, group, topic)
-            is_shared = (group, topic) in broker.state.subscribers.by_pair
+            subscriber = broker.state.subscribers.by_pair.get((group, topic))
+            is_shared = subscriber is not None and subscriber.since_ms > 0
             if online is not None and not is_shared and not names.is_system_group(group):
                 starts = {
                     key[1]: offset for key, offset in online.pulled.items() if key[0] == topic
