@@ -9,18 +9,18 @@ from attrs import frozen
 from starlette.responses import Response
 
 from dledger_py.admin import groups
-from dledger_py.admin.consumers.reset_preview import preview_reset
+from dledger_py.admin.consumers.reset_preview import costs_of_reset, preview_reset
+from dledger_py.admin.costs.check import needing_consent
 from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.forms import Fields
+from dledger_py.console.pages.forms import Fields, consent_fields, harmless_effects, require_consent
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.values.times import MARKER_MAX, format_time, parse_time_ms
 
 TIME_OF_DAY: Final = re.compile(r"[0-9]{1,2}:[0-9]{2}")
-TIME_CHARACTERS_MAX: Final = 100  # As in the form.
 
 
 @frozen
@@ -44,7 +44,7 @@ async def preview(ctx: PageRequest) -> Response:
         except Rejected as error:
             problem = str(error)
     consequences = result.consequences if result else []
-    warnings = [str(item) for item in consequences if item.needs_consent]
+    warnings = [*map(str, needing_consent(consequences))]
     if result and (missing := missing_so_far()):
         warnings.append(f"The numbers are incomplete, because {describe_missing(missing)}.")
     moves = result.moves if result else ()
@@ -58,13 +58,15 @@ async def preview(ctx: PageRequest) -> Response:
         page=ctx.slice([move for move in moves if not move.is_empty_level]),
         problem=problem,
         target=target,
-        notes=[str(item) for item in consequences if not item.needs_consent],
+        notes=harmless_effects(consequences),
+        consent=consent_fields(consequences),
         warnings=warnings,
     )
 
 
 async def reset(ctx: PageRequest) -> Response:
     group, topic, target = ctx.text("group"), ctx.text("topic"), _target(ctx)
+    require_consent(ctx, await costs_of_reset(ctx.viewer.admin, group, topic, target.at_ms))
     with ctx.audit_change("reset_offsets", group=group, topic=topic, at_ms=target.at_ms):
         try:
             new_offsets = await groups.reset(
@@ -88,7 +90,7 @@ def _target(ctx: PageRequest) -> Target:
     if to not in ("time", "oldest", "end"):
         raise Rejected("“Continue from”: choose the oldest message, the end or a point in time.")
     if to == "time":
-        at_ms = _time_ms(ctx.fields.get("time", "").strip())
+        at_ms = _time_ms(ctx.text("time", ""))
     if to == "end" or at_ms < 0:
         return Target(groups.END_OF_QUEUE_MS, "the end", (("to", "end"),))
     if at_ms <= MARKER_MAX:
@@ -99,7 +101,7 @@ def _target(ctx: PageRequest) -> Target:
 
 def _time_ms(text: str) -> int:
     """Parse the field for a point in time. The console omits the date from today's times."""
-    if not text or len(text) > TIME_CHARACTERS_MAX:
+    if not text:
         raise Rejected("“Point in time”: enter a time such as “2026-01-31 13:45” or “2h ago”.")
     now_ms = int(time.time() * 1000)
     if TIME_OF_DAY.match(text):
