@@ -1,15 +1,20 @@
-"""Converts a task's arguments and its return value to JSON and back, by their annotations."""
+"""Converts a task's arguments and its return value to JSON and back, by their annotations.
+
+Invariant: an argument is stored under the name of its parameter, however it was passed, so it cannot
+reach another parameter in another release. A message's `args` are only the items of `*args`.
+"""
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from dledger_py.client.bodies import encode_body
 from dledger_py.tasks.messages import TaskMessage
-from dledger_py.tasks.values import encode_value
+from dledger_py.tasks.values import decode_value, encode_value
 from dledger_py.worker.signatures import (
     Function,
     JsonDecoder,
@@ -42,15 +47,28 @@ class TaskSignature:
         except TypeError as error:
             raise TypeError(f"{self._name}(): {error}") from None
         self._convert(bound, lambda value, decode: msgspec.Raw(encode_value(value, decode)))
-        by_name = {**bound.arguments, **bound.kwargs}
-        return list(bound.args[: len(args)]), {name: by_name[name] for name in kwargs}
+        items, by_name = [], {}
+        for name, value in bound.arguments.items():
+            kind = self.signature.parameters[name].kind
+            if kind is inspect.Parameter.VAR_POSITIONAL:
+                items = list(value)
+            elif kind is not inspect.Parameter.VAR_KEYWORD:
+                by_name[name] = value
+            elif taken := [key for key in value if key in self._named]:
+                raise TypeError(
+                    f"{self._name}(): the keyword {taken[0]!r} is also the name of a "
+                    "positional-only parameter; rename one of them"
+                )
+            else:
+                by_name |= value
+        return items, by_name
 
     def decode(self, message: TaskMessage) -> inspect.BoundArguments:
         """Return the arguments of a call, with its defaults. **Raises** TypeError."""
-        arguments = self.signature.bind(*message.args, **message.kwargs)
-        self._convert(arguments, _decode_argument)
-        arguments.apply_defaults()
-        return arguments
+        stored = self._stored_signature.bind(*message.args, **message.kwargs)
+        self._convert(stored, _decode_argument)
+        stored.apply_defaults()
+        return inspect.BoundArguments(self.signature, stored.arguments)
 
     def encode_result(self, value: object) -> str:
         """Return a return value as JSON. **Raises** TypeError or ValueError."""
@@ -58,7 +76,7 @@ class TaskSignature:
 
     def decode_result(self, text: str) -> Any:
         """Return a stored return value. **Raises** ValueError if it has another type."""
-        return self._result_decoder(text.encode())
+        return decode_value(text.encode(), self._result_decoder)
 
     def _convert(
         self, bound: inspect.BoundArguments, convert: Callable[[Any, JsonDecoder], object]
@@ -75,6 +93,21 @@ class TaskSignature:
                     bound.arguments[name] = convert(value, decode)
             except TypeError as error:
                 raise TypeError(f"argument {name!r} of {self._name}(): {error}") from None
+
+    @cached_property
+    def _named(self) -> dict[str, inspect.Parameter]:
+        """The parameters other than `*args` and `**kwargs`, made keyword-only."""
+        return {
+            name: parameter.replace(kind=parameter.KEYWORD_ONLY)
+            for name, parameter in self.signature.parameters.items()
+            if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        }
+
+    @cached_property
+    def _stored_signature(self) -> inspect.Signature:
+        """The signature that a message's `args` and `kwargs` fit."""
+        parameters = {**self.signature.parameters, **self._named}
+        return inspect.Signature(sorted(parameters.values(), key=attrgetter("kind")))
 
     @cached_property
     def _decoders(self) -> dict[str, JsonDecoder]:
@@ -106,6 +139,6 @@ class TaskSignature:
 
 def _decode_argument(encoded: msgspec.Raw, decode: JsonDecoder) -> object:
     try:
-        return decode(bytes(encoded))
+        return decode_value(bytes(encoded), decode)
     except ValueError as error:
         raise TypeError(str(error)) from None

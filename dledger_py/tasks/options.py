@@ -1,7 +1,7 @@
 """The options of one job, which `Task.using` validates."""
 
 from datetime import UTC, datetime, timedelta
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from attrs import evolve, frozen
 
@@ -11,6 +11,9 @@ from dledger_py.tasks.stores import PRIORITIES
 from dledger_py.worker.options import checked_seconds
 
 type Duration = float | str | timedelta
+
+TIMESTAMP_S_MIN: Final = 1_000_000_000
+"""A number of seconds from here on is a Unix time since 2001, rather than 31 years or more."""
 
 
 @frozen(kw_only=True)
@@ -52,6 +55,11 @@ class JobOptions:
 
 
 def _checked_time(name: str, value: Duration | datetime) -> timedelta | datetime:
+    if isinstance(value, int | float) and value >= TIMESTAMP_S_MIN:
+        raise ValueError(
+            f"{name}={value} looks like a timestamp, but a number is a duration in seconds; pass "
+            "datetime.fromtimestamp(seconds, UTC), or a timedelta"
+        )
     if not isinstance(value, datetime):
         least_s = 1 if name == "expires" else 0
         most_s = DELAY_MAX.total_seconds()

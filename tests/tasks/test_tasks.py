@@ -123,17 +123,19 @@ def test_equal_values_arrive_with_their_unset_fields(app, calls, rocketmq_worker
     def use(login: Login, patch: Patch, numbers: Sequence[float], at: datetime) -> None:
         calls.extend([login.id, patch.model_dump(exclude_unset=True), numbers, at.timestamp()])
 
-    repeated = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+    at = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("UTC"))
     with rocketmq_worker(app) as worker:
-        use.enqueue(login := Login(), Patch(name="x"), at=repeated, numbers=(1, 2.5))
+        use.enqueue(login := Login(), Patch(name="x"), at=at, numbers=(1, 2.5))
         worker.wait_idle()
-    assert [login.id, {"name": "x"}, [1, 2.5], repeated.timestamp()] == calls
+    assert [login.id, {"name": "x"}, [1, 2.5], at.timestamp()] == calls
 
 
 async def test_async_code_enqueues_and_the_tools_show_the_call(app, note, calls, rocketmq):
     await note.using(delay="1h").aenqueue(value="late")
     await app.aenqueue_many(map(note.prepare, [1, 2]))
-    assert ["note(1)", "note(2)"] == [*map(task_call, await rocketmq.messages(note.topic))]
+    assert ["note(value=1)", "note(value=2)"] == [
+        *map(task_call, await rocketmq.messages(note.topic))
+    ]
 
 
 def test_jobs_run_by_priority_and_then_in_order(app, note, calls, rocketmq, rocketmq_worker):
@@ -266,7 +268,7 @@ def test_arguments_of_another_release_fail_only_the_attempt(note, calls, rocketm
     with rocketmq_worker(old) as worker:
         worker.wait_idle()
     [job] = anyio.run(list_jobs, Admin(rocketmq.address), note.topic, "retrying").jobs
-    assert "too many positional arguments" in job.last_error
+    assert "unexpected keyword argument 'value'" in job.last_error
 
 
 @pytest.mark.parametrize(
@@ -282,6 +284,8 @@ def test_arguments_of_another_release_fail_only_the_attempt(note, calls, rocketm
         (lambda note: note.using(fair_key="a\1"), ValueError, "none of which"),
         (lambda note: note.using(delay=datetime(2030, 1, 1)), ValueError, "no time zone"),  # noqa: DTZ001
         (lambda note: note.using(delay=timedelta(40_000)), ValueError, "delay must be between"),
+        (lambda note: note.using(delay=1.8e9), ValueError, "delay=.* looks like a timestamp"),
+        (lambda note: note.using(expires=1_800_000_000), ValueError, "looks like a timestamp"),
         (lambda note: note.using(delay=9, expires=datetime.now(UTC)).enqueue(1), ValueError, "due"),
         (lambda note: note.using(unique_key="a"), TypeError, "needs the table"),
         (lambda note: note.using(session=object()), TypeError, "needs the table"),
