@@ -1,7 +1,7 @@
 """Converts a task's arguments and its return value to JSON and back, by their annotations.
 
-Invariant: an argument is stored under the name of its parameter, however it was passed, so it cannot
-reach another parameter in another release. A message's `args` are only the items of `*args`.
+Invariant: an argument is stored under the name of its parameter, however it was passed, so it
+cannot reach another parameter in another release. A message's `args` are the items of `*args`.
 """
 
 import inspect

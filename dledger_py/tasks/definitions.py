@@ -4,7 +4,6 @@ Invariant: each task has a topic and a consumer group of its own. A worker that 
 therefore never receives its jobs, and one task's backlog does not delay another task.
 """
 
-import inspect
 from typing import Any, Final
 
 from attrs import define, field
@@ -25,7 +24,7 @@ from dledger_py.tasks.topics import TaskTopics
 from dledger_py.worker import Reject, Worker
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.interceptors import Call, fatal_reason
-from dledger_py.worker.outcomes import UnknownTask
+from dledger_py.worker.outcomes import UnknownTask, check_returned
 from dledger_py.worker.signatures import Function, is_async, name_of, signature_of
 
 logger = escaping_logger(__name__)
@@ -86,14 +85,16 @@ class TaskDefinition(JobRunner):
         with attempt.running():
             arguments = self.signature.decode(attempt.message)
             value = self.function(*arguments.args, **arguments.kwargs)
-            _refuse_coroutine(self.function, value)
+            check_returned(value)
             self._keep_value(attempt, value)
             attempt.save(None)  # The worker may have stopped waiting for this thread.
 
     async def _run_async(self, attempt: Attempt) -> None:
         with attempt.running():
             arguments = self.signature.decode(attempt.message)
-            self._keep_value(attempt, await self.function(*arguments.args, **arguments.kwargs))
+            value = await self.function(*arguments.args, **arguments.kwargs)
+            check_returned(value)
+            self._keep_value(attempt, value)
 
     def _keep_value(self, attempt: Attempt, value: object) -> None:
         if attempt.claim is None or value is None:
@@ -118,11 +119,11 @@ class TaskDefinition(JobRunner):
 
         def run(attempt: TaskMessage, letter: sync.Message) -> None:
             with as_attempt(attempt).running():
-                _refuse_coroutine(hook, call(attempt, letter.dead_letter_reason))
+                check_returned(call(attempt, letter.dead_letter_reason))
 
         async def run_async(attempt: TaskMessage, letter: Message) -> None:
             with as_attempt(attempt).running():
-                await call(attempt, letter.dead_letter_reason)
+                check_returned(await call(attempt, letter.dead_letter_reason))
 
         self.worker._add_intercepted(
             run_async if is_async(hook) else run,
@@ -173,12 +174,3 @@ class _HookInterceptor:
             if verdict is not Verdict.FAILED:
                 return wait_for_row(message) if verdict is Verdict.WAIT else None
         return await call(Attempt(handler=handler, message=body, number=message.delivery_attempt))
-
-
-def _refuse_coroutine(function: Function, value: object) -> None:
-    if inspect.iscoroutine(value):
-        value.close()
-        raise TypeError(
-            f"{name_of(function)}() has returned a coroutine; a decorator of an async function "
-            "must use functools.wraps"
-        )

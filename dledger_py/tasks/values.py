@@ -2,7 +2,7 @@
 
 Invariants:
 
-* Errors name the place of a value but not the value, because a field that changes is often a secret.
+* Errors name the place of a value but not the value, because that is often a secret.
 * What `encode_value` accepts, `decode_value` accepts with the same annotation.
 """
 

@@ -21,6 +21,7 @@ import anyio.lowlevel
 
 from dledger_py.library_checks import check_internals
 from dledger_py.worker.abandoned import Checks, abandoned_threads
+from dledger_py.worker.outcomes import check_returned
 
 CLEAN_UP_S: Final = 3.0
 """The time after which a handler's clean-up is cancelled too.
@@ -79,7 +80,7 @@ class AsyncCall:
         try:
             with self._scope, self._clean_up:
                 try:
-                    await self._function()
+                    check_returned(await self._function())
                 except BaseException as raised:
                     self.raised = raised
                     raise

@@ -14,7 +14,7 @@ Invariants:
 import inspect
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from time import perf_counter
@@ -47,8 +47,10 @@ from dledger_py.worker.outcomes import (
     Retry,
     TimeLimitExceeded,
     UnknownTask,
+    check_returned,
     describe,
     is_requested_retry,
+    unwrap_outcome,
 )
 from dledger_py.worker.statistics import Counters
 from dledger_py.worker.tracking import CallScope, new_scope, record_in_span
@@ -192,15 +194,17 @@ class HandlerRunner:
             with anyio.move_on_after(LOG_WAIT_S):
                 await logged.wait()
 
-    def _call(
+    async def _call(
         self, argument: Any, messages: Sequence[Message], body: object
-    ) -> Awaitable[BaseException | None]:
-        """Call the handler. Its time limit starts now."""
-        if not self._signature.is_async:
-            return self._call_plain(body, argument, messages, perf_counter())
-        function = partial(self._signature.call, body, argument, self._caller.client)
-        call = AsyncCall(function, self.handler.timeout_s)
-        return self._call_async(call, messages, perf_counter())
+    ) -> BaseException | None:
+        """Call the handler, and return its outcome or error. Its time limit starts now."""
+        if self._signature.is_async:
+            function = partial(self._signature.call, body, argument, self._caller.client)
+            call = AsyncCall(function, self.handler.timeout_s)
+            error = await self._call_async(call, messages, perf_counter())
+        else:
+            error = await self._call_plain(body, argument, messages, perf_counter())
+        return None if error is None else unwrap_outcome(error)
 
     async def _call_async(
         self, call: AsyncCall, messages: Sequence[Message], started_at: float
@@ -211,7 +215,7 @@ class HandlerRunner:
             if call.error is None and not call.is_timed_out:
                 return None  # It has given up on its threads on purpose.
         except anyio.get_cancelled_exc_class():
-            if call.error is not None and not isinstance(call.error, Postpone):
+            if call.error is not None and not isinstance(unwrap_outcome(call.error), Postpone):
                 logger.warning(
                     "handler %s failed while it was being cancelled: %s",
                     self.handler.name,
@@ -245,8 +249,14 @@ class HandlerRunner:
                 raise
         if not call.done.is_set():
             await self._wait_threads([call.done.is_set], messages, started_at)
-        if call.result is None or not inspect.isawaitable(call.result):
+        if call.result is None:
             return call.error
+        if not inspect.isawaitable(call.result):
+            try:
+                check_returned(call.result)
+            except TypeError as error:
+                return error
+            return None
         # The handler is a decorator that has returned the call of an async function.
         left_s = None if limit_s is None else started_at + limit_s - perf_counter()
         return await self._call_async(AsyncCall(lambda: call.result, left_s), messages, started_at)

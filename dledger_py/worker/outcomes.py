@@ -1,5 +1,7 @@
 """The exceptions with which a handler chooses the outcome of its message."""
 
+import inspect
+from collections.abc import Iterator
 from datetime import timedelta
 from functools import partial
 from traceback import format_exception_only
@@ -63,6 +65,47 @@ class TimeLimitExceeded(Retry):
 
 class UnknownTask(Retry):
     """This worker lacks the code for a message. For a while, that does not count as an attempt."""
+
+
+_OUTCOMES: Final = (Reject, Retry, Postpone)
+
+
+def unwrap_outcome(error: BaseException) -> BaseException:
+    """Return the outcome that an exception group stands for, or else *error*.
+
+    A group whose exceptions are all the same kind of outcome is the one with the longest delay.
+    """
+    if not isinstance(error, BaseExceptionGroup):
+        return error
+    leaves = list(_leaves(error))
+    if not any(all(isinstance(leaf, kind) for leaf in leaves) for kind in _OUTCOMES):
+        return error
+    outcome = max(leaves, key=lambda leaf: getattr(leaf, "after_s", None) or 0)
+    # `drop_tracebacks` follows the context, and must also free the frames of the group.
+    outcome.__context__, outcome.__suppress_context__ = error, True
+    return outcome
+
+
+def _leaves(error: BaseException) -> Iterator[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from _leaves(inner)
+    else:
+        yield error
+
+
+def check_returned(value: object) -> None:
+    """Raise TypeError if a function has returned something that it should await or raise."""
+    if value is None:
+        return
+    if inspect.iscoroutine(value):
+        value.close()
+        raise TypeError(
+            f"the coroutine {value.__qualname__}() was returned and never ran; await it, or if a "
+            "decorator returned it, use functools.wraps"
+        )
+    if issubclass(kind := value if type(value) is type else type(value), _OUTCOMES):
+        raise TypeError(f"{kind.__name__} was returned, which has no effect; raise it instead")
 
 
 def is_requested_retry(error: BaseException) -> bool:

@@ -47,9 +47,17 @@ def raise_reject(large):
     raise Reject("it failed")
 
 
+def raise_grouped_reject(large):
+    group = ExceptionGroup("it failed", [Reject()])
+    raise group
+
+
 FAILURES = {
     function.__name__: function
-    for function in (raise_error, raise_chained, raise_from_variable, raise_group, raise_reject)
+    for function in (
+        *(raise_error, raise_chained, raise_from_variable),
+        *(raise_group, raise_reject, raise_grouped_reject),
+    )
 }
 
 

@@ -3,7 +3,7 @@
 Invariants:
 
 * Every attempt sends `task_started` and then `task_finished`.
-* Only the task's own exception fails an attempt, and not its return value or a signal's receiver.
+* Neither a return value that cannot be stored nor a signal's receiver fails an attempt.
 """
 
 import json
@@ -33,7 +33,7 @@ from dledger_py.tasks.table.sweeper import Sweeper, sweeping
 from dledger_py.tasks.table.tables import Table
 from dledger_py.tasks.topics import TaskTopics
 from dledger_py.worker import Postpone, Reject, Worker
-from dledger_py.worker.outcomes import UnknownTask
+from dledger_py.worker.outcomes import UnknownTask, check_returned, unwrap_outcome
 
 logger = escaping_logger(__name__)
 
@@ -143,8 +143,9 @@ class QueueRunner(JobRunner):
             context = [TaskContext(task_result=result)] if task.takes_context else []
             try:
                 value = task.call(*context, *result.args, **result.kwargs)
+                check_returned(value)
             except BaseException as error:
-                _record_failure(attempt, result, error)
+                _record_failure(attempt, result, unwrap_outcome(error))
                 task_finished.send_robust(sender, task_result=result)  # They may use `exc_info`.
                 raise
             _record_success(attempt, result, value)

@@ -245,14 +245,23 @@ def test_the_setting_says_how_long_finished_rows_are_kept(shop):
 
 
 @pytest.mark.parametrize("backend", ["table.backend.TableBackend", "tasks.DledgerBackend"])
-def test_a_postponed_task_keeps_its_only_attempt(shop, backend):
+@pytest.mark.parametrize("name", ["postpone", "postpone_in_group"])
+def test_a_postponed_task_keeps_its_only_attempt(shop, backend, name):
     with use_backend(backend):
-        shop.task("postpone").enqueue()
+        shop.task(name).enqueue()
         with shop.worker():
             shop.rocketmq.clock.advance(seconds=61)
     assert (2 * ["postponed"], []) == (shop.jobs.calls, shop.rocketmq.dead_letters())
     for row in shop.rows():
         assert ("SUCCESSFUL", 1, "[]") == (row.status, len(row.worker_ids), row.errors)
+
+
+@on_one_database
+def test_a_task_that_returns_a_coroutine_fails(shop):
+    result = shop.task("forget_await").enqueue()
+    shop.run_all()
+    assert "FAILED" == status(result)
+    assert "select_async() was returned and never ran" in result.errors[0].traceback
 
 
 def test_a_tenant_with_a_backlog_does_not_delay_another(shop):

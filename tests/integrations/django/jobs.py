@@ -1,5 +1,6 @@
 """Tasks for the tests. They are defined for Django's default backend, and sent with `using`."""
 
+import asyncio
 from decimal import Decimal
 
 from asgiref.sync import sync_to_async
@@ -44,6 +45,20 @@ def postpone():
     calls.append("postponed")
     if len(calls) == 1:
         raise Postpone("the rate limit is reached", after=60)
+
+
+@task
+async def postpone_in_group():
+    async def child():
+        postpone.func()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(child())
+
+
+@task
+async def forget_await():
+    return select_async.func("default")
 
 
 @task
