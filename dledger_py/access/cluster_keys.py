@@ -161,6 +161,23 @@ class ClusterKeys:
             keys[-1] = f"next {keys[-1]}"
         return [*keys, *(f"retired {key.decode()}" for key in self.retired_keys), *authorities]
 
+    def can_replace(self, other: ClusterKeys) -> bool:
+        """Check whether these are the secrets of *other*, or a later state of them.
+
+        A rotation only adds keys and advances them, and it is the only way to drop an authority.
+        """
+        own, others = self._stages(), other._stages()
+        if own == others:
+            return set(other.authority_seeds) <= set(self.authority_seeds)
+        return all(own.get(key, -1) >= stage for key, stage in others.items())
+
+    def _stages(self) -> dict[bytes, int]:
+        """Return how far each key has advanced: next, signing, only accepted, and then retired."""
+        stages = dict.fromkeys(self.retired_keys, 3) | dict.fromkeys(self.keys, 2)
+        if self.has_next_key:
+            stages[self.keys[-1]] = 0
+        return stages | {self.keys[0]: 1}
+
     def seal(self) -> bytes:
         """Return the file's text, encrypted with its first key for delivery to a server."""
         return self.encrypt(_SEALED_FILE, self.text).encode()

@@ -6,12 +6,14 @@
 import os
 import sysconfig
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from attrs import evolve, field, frozen
 
 import dledger_py
 from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.admin.access.key_rotation import Purpose, first_step, next_step
 from dledger_py.admin.records import MemberState
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.machine import placement, setup
@@ -204,6 +206,55 @@ def test_another_secret_file_does_not_replace_the_one_in_use(system, capsys):
     assert machine("setup", "other.secret") == 1
     assert "differs from this machine's" in capsys.readouterr().err
     assert ClusterKeys.read(system.paths.secret_file) == ClusterKeys.read(Path("cluster.secret"))
+
+
+def rotations(keys, *purposes):
+    """Return every version that a secret file has during these rotations, oldest first."""
+    versions = [keys]
+    for purpose in purposes:
+        versions.append(first_step(versions[-1], purpose))
+        versions += [second := next_step(versions[-1]), next_step(second)]
+    return versions
+
+
+def test_a_file_can_replace_only_itself_and_its_earlier_versions():
+    first = ClusterKeys((b"k" * 32,), authority_seeds=("a" * 32,))
+    versions = rotations(first, *Purpose)
+
+    for new, keys in enumerate(versions):
+        assert [keys.can_replace(v) for v in versions] == [o <= new for o in range(len(versions))]
+    assert not first_step(first, Purpose.KEY).can_replace(versions[1])
+    assert not evolve(first, authority_seeds=("b" * 32,)).can_replace(first)
+
+
+def test_setup_installs_a_newer_secret_file_but_never_an_older_one(system, monkeypatch, capsys):
+    machine("setup", "cluster.secret")
+    add_data(system)
+    _, started, _, finished = rotations(ClusterKeys.read(Path("cluster.secret")), Purpose.KEY)
+    system.write(system.paths.secret_file, started.text, is_secret=True)
+    monkeypatch.setattr(setup, "_ask_cluster", lambda *_: ())  # The old key is still accepted.
+
+    assert machine("setup", "cluster.secret", "--set=retention_hours=72") == 1
+    assert "is older than this machine's" in capsys.readouterr().err
+    assert ClusterKeys.read(system.paths.secret_file) == started
+
+    system.write(Path("new.secret"), finished.text, is_secret=True)
+    monkeypatch.setattr(setup, "_ask_cluster", lambda *_: pytest.fail("the new key is rejected"))
+    assert machine("setup", "new.secret") == 0
+    assert ClusterKeys.read(system.paths.secret_file) == finished
+
+
+def test_a_new_machine_refuses_a_file_from_before_a_rotation_in_progress(monkeypatch, capsys):
+    old, started, signing, _ = rotations(ClusterKeys((b"k" * 32,)), Purpose.KEY)
+    report = SimpleNamespace(key_fingerprint=started.fingerprint)
+    monkeypatch.setattr(setup.ServerProtection, "of_table", lambda _settings: report)
+    name_servers = [SimpleNamespace(settings={})]
+
+    for keys in (started, signing):
+        setup._check_not_outdated(keys, Path("given"), name_servers)
+    with pytest.raises(SystemExit):
+        setup._check_not_outdated(old, Path("given"), name_servers)
+    assert "not the version that the name servers have" in capsys.readouterr().err
 
 
 def test_settings_that_were_written_by_hand_are_left_alone(system, capsys):

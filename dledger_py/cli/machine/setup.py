@@ -2,6 +2,7 @@
 
 Invariants:
 - `setup` changes nothing until it has checked its input, and it is safe to repeat.
+- `setup` never replaces the machine's secret file with an older one, or with another cluster's.
 - No server starts before its settings enforce access control and TLS.
 
 See also: docs/decisions/secure-by-default.md.
@@ -17,10 +18,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
-from attrs import evolve
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin.records import MemberState
+from dledger_py.admin.records import MemberState, NameServerState
 from dledger_py.admin.wording import listing
 from dledger_py.cli.machine.backups import restore_members
 from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
@@ -32,6 +32,7 @@ from dledger_py.cli.options.selection import select_secret_file
 from dledger_py.cli.terminal.exits import USAGE, fail
 from dledger_py.cli.terminal.output import hint, say
 from dledger_py.client.errors import AUTH_ERRORS
+from dledger_py.monitoring.protection import ServerProtection
 from dledger_py.runtime.addresses import is_ip, join_address, look_up
 from dledger_py.runtime.settings import SettingsError
 
@@ -144,6 +145,7 @@ def setup(
     system.check_suitable()
     with usage_errors():
         keys = _read_secret_file(secret_file)
+    installed = _installed_keys(keys, secret_file, paths.secret_file)
     current = _current_settings(system)
     is_placed = current is not None and _has_data(current) and backup is None
     if backup and system.is_active("dledger-broker"):
@@ -161,9 +163,10 @@ def setup(
 
     # The first placement only provides valid settings, with which the cluster can be asked.
     placement = None if is_placed else place(_own_host(keys.machines, host), keys.machines, ())
-    members = _ask_cluster(files(placement)[0], secret_file)
-    if members is None and paths.secret_file.exists():
-        _check_same_file(keys, secret_file, paths.secret_file)
+    config = files(placement)[0]
+    is_newer = installed is not None and installed.fingerprint != keys.fingerprint
+    # Servers that run with an older file, as after a restore, would reject the newer one.
+    members = () if is_newer and (is_placed or backup) else _ask_cluster(config, secret_file)
     if placement is not None:
         with usage_errors():
             placement = place(placement.host, keys.machines, () if backup else members or (), node)
@@ -254,14 +257,17 @@ def _own_host(machines: Sequence[str], given: str | None) -> str:
 def _ask_cluster(config: BrokerConfig, secret_file: Path) -> tuple[MemberState, ...] | None:
     """Return the members that the name servers know, or None if no name server responds.
 
-    Exit if the name servers belong to a cluster with another secret file.
+    Exit if the name servers have a newer secret file, or that of another cluster.
     """
     with usage_errors():
+        keys = ClusterKeys.read(secret_file)
         admin = broker_admin(config.namesrv, str(secret_file), config.tls)
 
     async def ask() -> tuple[MemberState, ...] | None:
         name_servers = await admin.name_server_states()
         if any(server.error is None for server in name_servers):
+            if not SYSTEM.paths.secret_file.exists():
+                _check_not_outdated(keys, secret_file, name_servers)
             return await admin.cluster_list()
         for server in name_servers:
             if isinstance(server.error, AUTH_ERRORS):
@@ -275,15 +281,36 @@ def _ask_cluster(config: BrokerConfig, secret_file: Path) -> tuple[MemberState, 
     return run_requests(ask)
 
 
-def _check_same_file(keys: ClusterKeys, given: Path, installed: Path) -> None:
-    """Exit if the machine has other secrets, which may be the only copy of the current ones."""
+def _check_not_outdated(
+    keys: ClusterKeys, secret_file: Path, name_servers: Sequence[NameServerState]
+) -> None:
+    """Exit if the name servers have other files. During a rotation, they accept the old key."""
+    reports = (ServerProtection.of_table(server.settings) for server in name_servers)
+    in_use = {report.key_fingerprint for report in reports if report and report.key_fingerprint}
+    if in_use and not in_use & {keys.fingerprint, keys.replaces}:
+        fail(
+            f"{secret_file} is not the version that the name servers have, so nothing was changed; "
+            f"copy {SYSTEM.paths.secret_file} from one of their machines"
+        )
+
+
+def _installed_keys(keys: ClusterKeys, given: Path, installed: Path) -> ClusterKeys | None:
+    """Return the machine's secrets, if it has any. Exit unless `keys` may replace them."""
+    if not installed.exists():
+        return None
     with usage_errors():
         installed_keys = ClusterKeys.read(installed)
-    if evolve(installed_keys, machines=keys.machines) != keys:
+    if keys.can_replace(installed_keys):
+        return installed_keys
+    if installed_keys.can_replace(keys):
         fail(
-            f"{given} differs from this machine's {installed}, and no running name server confirms "
-            f"it, so nothing was changed; if {given} is the right one, move the other away"
+            f"{given} is older than this machine's secret file, so nothing was changed; repeat the "
+            f"command with {installed}, and replace your copy with that file"
         )
+    fail(
+        f"{given} differs from this machine's {installed}, and is not a later version of it, so "
+        f"nothing was changed; if {given} is the right one, move the other away"
+    )
 
 
 def _restore(system: System, backup: Path, without: Sequence[str], settings_text: str) -> None:
