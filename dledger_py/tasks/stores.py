@@ -91,8 +91,8 @@ class Store:
             )
             for job in jobs
         ]
-        keyed = [bool(job.unique_key or job.idempotency_key) for job in jobs]
-        work = partial(requests.enqueue, rows=rows, keyed=keyed)
+        idempotent = [job.idempotency_key is not None for job in jobs]
+        work = partial(requests.enqueue, rows=rows, idempotent=idempotent)
         return Change(work, [(row.id, row.token) for row in rows])
 
     def apply[T](self, change: Change[T], session: object | None) -> T:
@@ -119,8 +119,7 @@ class Store:
 
     def read(self, job_id: str) -> Row | None:
         """Return a job's row as it has been committed."""
-        rows = self.table().callers_reads.run(limited(lambda table: table.read([job_id])))
-        return rows[0] if rows else None
+        return self.table().callers_reads.run(limited(partial(requests.read, job_id=job_id)))
 
     def _sending[T](self, change: Change[T]) -> Callable[[], None]:
         if not change.tokens:

@@ -233,7 +233,7 @@ class Story:
         )
         row = Row.from_message(message, backend="shop", topic=topic, unique_key=key and topic + key)
         self.keys[row.id] = key
-        [stored] = requests.enqueue(request.transaction, [row], [key is not None])
+        [stored] = requests.enqueue(request.transaction, [row], [False])
         if topic == TOPIC:
             request.tokens.append((row.id, row.token))
             request.jobs.append(stored.id)

@@ -18,6 +18,9 @@ SEND_WAIT_S: Final = 3.0
 UNSTORED_VALUE: Final = ""
 """The `return_value` of a successful job whose value JSON cannot represent."""
 
+MERGED: Final = "MERGED"
+"""The status of a row that is not a job. See `Row.as_merged_into`."""
+
 CHANGING_COLUMNS: Final = (
     *("topic", "expires_at", "unique_hash", "status", "started_at"),
     *("last_attempted_at", "finished_at", "worker_ids", "errors", "return_value"),
@@ -126,6 +129,22 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
             fair_key=self.fair_key,
             database=database,
             token=self.token,
+        )
+
+    def as_merged_into(self, job: Row) -> Self:
+        """Return a row that records which job stands in for this call, in its `return_value`.
+
+        Its id is that of the call's idempotency key. It is deleted like a finished job's row.
+        """
+        return msgspec.structs.replace(
+            self,
+            status=MERGED,
+            return_value=json.dumps(job.id),
+            unique_hash=None,
+            run_after=job.run_after,
+            finished_at=self.enqueued_at,
+            token=create_token(),
+            check_at=None,
         )
 
     @property

@@ -233,6 +233,16 @@ def test_a_repeated_key_returns_the_result_of_the_earlier_call_of_that_task(shop
     assert "SUCCESSFUL" == once.enqueue("twice").status
 
 
+def test_the_idempotency_key_of_a_merged_task_is_remembered(shop):
+    def enqueue(key):
+        return shop.task("record").using(unique_key="account", idempotency_key=key).enqueue(key)
+
+    first = enqueue("first")
+    assert first.id == enqueue("second").id
+    assert ["first"] == shop.run_all()
+    assert (first.id, "SUCCESSFUL") == ((again := enqueue("second")).id, again.status)
+
+
 def test_the_setting_says_how_long_finished_rows_are_kept(shop):
     shop.task("record").enqueue(1)
     shop.run_all()

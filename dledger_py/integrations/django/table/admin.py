@@ -12,6 +12,7 @@ from django.utils.html import format_html_join
 from django.utils.text import Truncator
 
 from dledger_py.integrations.django.table.models import TaskRecord
+from dledger_py.tasks.table.rows import MERGED
 
 
 class TaskAdmin(admin.ModelAdmin):
@@ -27,6 +28,10 @@ class TaskAdmin(admin.ModelAdmin):
         *("task", "arguments", "status", "return_value", "tracebacks", "queue", "priority"),
         *("enqueued_at", "run_after", "started_at", "finished_at", "worker_ids"),
     )
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet:
+        """Leave out the rows that only record an idempotency key."""
+        return super().get_queryset(request).exclude(status=MERGED)
 
     def get_search_results(self, request: HttpRequest, rows: QuerySet, text: str) -> Any:
         """Accept a call as the list shows it, and find only whole numbers, but no line numbers."""

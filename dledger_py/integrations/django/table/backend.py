@@ -60,7 +60,7 @@ class TableBackend(DledgerBackend):
         )
         database, has_key = current_alias(), bool(key or idempotency_key)
         with transaction.atomic(database, savepoint=False) if has_key else nullcontext():
-            [stored] = requests.enqueue(DjangoStatements(database), [row], [has_key])
+            [stored] = requests.enqueue(DjangoStatements(database), [row], [bool(idempotency_key)])
         if stored.token != row.token:
             return as_result(stored.as_message(database), task, stored)
         result = as_result(message, task)
@@ -71,8 +71,8 @@ class TableBackend(DledgerBackend):
     def get_result(self, result_id: str) -> TaskResult:
         """Return the current result. **Raises** TaskResultDoesNotExist."""
         database, is_valid = current_alias(), requests.is_valid_id(result_id)
-        rows = DjangoStatements(database).read([result_id]) if is_valid else []
-        if not rows or (row := rows[0]).backend != self.alias:
+        row = requests.read(DjangoStatements(database), result_id) if is_valid else None
+        if row is None or row.backend != self.alias:
             raise TaskResultDoesNotExist(result_id)
         message = row.as_message(database)
         task = as_enqueued(import_string(row.task), message, backend=self.alias, queue=row.queue)
