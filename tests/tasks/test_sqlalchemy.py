@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import anyio
@@ -13,6 +14,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
 from dledger_py.integrations.sqlalchemy import TaskTable
+from dledger_py.integrations.sqlalchemy.statements import SqlAlchemyStatements
 from dledger_py.tasks import Reject, Status, TaskApp, TaskCancelled, TaskFailed, UnknownJob
 from dledger_py.tasks.table import claims, writer
 from dledger_py.tasks.table.tables import flush_tables
@@ -68,6 +70,26 @@ def test_a_job_runs_only_if_its_transaction_commits(shop, rocketmq, rocketmq_wor
             job.status()
 
 
+def test_a_savepoint_that_sqlite3_would_commit_is_refused(shop):
+    with shop.Session() as session, session.begin_nested():
+        session.connection()
+        with session.begin_nested(), pytest.raises(ValueError, match="autocommit"):
+            shop.split.using(session=session).enqueue("too early")
+
+
+def test_with_the_advised_option_a_savepoint_is_part_of_its_transaction(tmp_path, rocketmq):
+    options = {"connect_args": {"autocommit": False}}
+    shop = create_shop(create_engine(f"sqlite:///{tmp_path}/shop", **options))
+    shop.metadata.create_all(shop.engine)
+    with Session(shop.engine) as session, session.begin_nested():
+        undone = shop.split.using(session=session).enqueue("rolled back")
+    with pytest.raises(UnknownJob):
+        undone.status()
+    assert shop.split.enqueue("in the table's own transaction").cancel()
+    flush_tables()
+    shop.engine.dispose()
+
+
 def test_a_request_pays_for_one_statement(shop):
     statements, caller = [], threading.get_ident()
 
@@ -119,6 +141,20 @@ def test_a_unique_job_lives_as_long_as_the_one_that_it_stands_for(
     with rocketmq_worker(shop.app) as worker:
         worker.wait_idle()
     assert (["shared"], Status.FAILED) == (shop.calls, stale.status())
+
+
+def test_the_idempotency_key_of_a_merged_job_is_remembered(shop):
+    def enqueue(key):
+        return shop.split.using(unique_key="account", idempotency_key=key).enqueue(key)
+
+    job = enqueue("first")
+    assert job == enqueue("second")
+    assert job.cancel()  # This frees the unique key.
+    assert job == enqueue("second") == shop.split.using(idempotency_key="second").enqueue("again")
+    assert job != enqueue("third")
+    with shop.engine.begin() as connection:
+        statements = SqlAlchemyStatements(connection, shop.app._store.session_table.table)
+        assert 2 == statements.prune("shop", before=datetime.now(UTC), limit=9)
 
 
 def test_a_result_that_would_change_is_an_error_for_its_reader(shop, rocketmq_worker):

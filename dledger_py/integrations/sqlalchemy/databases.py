@@ -63,6 +63,10 @@ class SqlAlchemyDatabase:
                 with engine.connect() as connection:
                     connection.execution_options(isolation_level="AUTOCOMMIT")
                     try:
+                        if _is_in_sqlite_transaction(connection):
+                            # With `autocommit=False`, sqlite3 ignores that level. After this
+                            # statement, unlike after its `commit`, it begins no new transaction.
+                            connection.exec_driver_sql("COMMIT")
                         use(SqlAlchemyConnection(connection, self.table_for(connection)))
                     finally:
                         connection.invalidate()  # This closes it without a further statement.
@@ -76,6 +80,11 @@ class SqlAlchemyDatabase:
             asyncio.run(AsyncSession().run_sync(serve))
         else:
             serve()
+
+
+def _is_in_sqlite_transaction(connection: Connection) -> bool:
+    driver = connection.connection.driver_connection
+    return connection.dialect.name == "sqlite" and getattr(driver, "in_transaction", False)
 
 
 @cache

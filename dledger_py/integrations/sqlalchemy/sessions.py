@@ -15,6 +15,9 @@ from dledger_py.tasks.table.statements import Statements
 _CALLBACKS: Final = "dledger_py.after_transaction"
 """The key in `Session.info` of the functions to call when the session's transaction has ended."""
 
+_COMMITS_ON_RELEASE: Final = "dledger_py.commits_on_release"
+"""The key in `Connection.info` that says whether the outermost savepoint preceded any `BEGIN`."""
+
 
 class AsyncEngine(Protocol):
     """SQLAlchemy's class of this name, whose import needs greenlet."""
@@ -119,7 +122,23 @@ class TaskTable:
                 f"the session uses {connection.engine.url}, but the workers would look for its "
                 f"jobs in {database.engine.url}; both must have the same database"
             )
+        if connection.in_nested_transaction() and connection.info.get(_COMMITS_ON_RELEASE):
+            raise ValueError(
+                "the job would not be part of the session's transaction: sqlite3 begins one only "
+                "at the first write, so this savepoint commits when it ends; create the engine "
+                'with connect_args={"autocommit": False}, or write something before begin_nested()'
+            )
         return connection
+
+
+@event.listens_for(Engine, "savepoint")
+def _note_savepoint(connection: Connection, _name: str | None) -> None:
+    """After the savepoint, SQLite does not reveal whether there was a transaction before it."""
+    if connection.dialect.name == "sqlite" and not connection.in_nested_transaction():
+        driver = connection.connection.driver_connection
+        wants_transaction = getattr(driver, "isolation_level", None) is not None
+        has_begun = getattr(driver, "in_transaction", True)
+        connection.info[_COMMITS_ON_RELEASE] = wants_transaction and not has_begun
 
 
 @event.listens_for(Session, "after_transaction_end")
