@@ -22,6 +22,9 @@ INFLATED_BYTES_MAX: Final = 64 * 1024 * 1024
 exhausting memory.
 """
 
+_SECRET_MASK: Final = '"**********"'
+"""What pydantic writes instead of a `SecretStr` or `SecretBytes`."""
+
 
 class _Omitted(Enum):
     NO_JSON = "NO_JSON"
@@ -88,7 +91,21 @@ def _encode_model(value: Any) -> msgspec.Raw:
             "dataclasses, or attrs, msgspec or pydantic objects"
         )
     # By default, a model is validated by its aliases.
-    return msgspec.Raw(value.model_dump_json(by_alias=True))
+    text = value.model_dump_json(by_alias=True)
+    if _SECRET_MASK in text and _has_secret(value.model_dump()):
+        raise TypeError(
+            f"json= would send a secret in {type(value).__name__} as {_SECRET_MASK}; exclude that "
+            "field, or reveal it with a field_serializer that calls get_secret_value()"
+        )
+    return msgspec.Raw(text)
+
+
+def _has_secret(value: object) -> bool:
+    if isinstance(value, dict):
+        return _has_secret([*value.items()])
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_has_secret, value))
+    return hasattr(value, "get_secret_value")
 
 
 _encode_json: Final = msgspec.json.Encoder(enc_hook=_encode_model).encode

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import date
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, SecretStr, field_serializer
 
 from dledger_py.client.bodies import decode_json, encode_body
 
@@ -24,6 +24,22 @@ ORDER = Order(orderNumber=7, due=date(2030, 1, 2))
 
 def test_a_model_is_sent_with_its_aliases():
     assert b'{"orderNumber":7,"due":"2030-01-02"}' == encode_body(None, ORDER)
+
+
+def test_a_secret_is_not_sent_as_its_mask():
+    class Reset(BaseModel):
+        tokens: list[SecretStr] = []
+        note: str = ""
+
+    class Revealed(Reset):
+        @field_serializer("tokens", when_used="json")
+        def reveal(self, tokens):
+            return [token.get_secret_value() for token in tokens]
+
+    with pytest.raises(TypeError, match="a secret in Reset"):
+        encode_body(None, [Reset(tokens=["abc"])])
+    assert b'{"tokens":["abc"],"note":""}' == encode_body(None, Revealed(tokens=["abc"]))
+    assert b'{"tokens":[],"note":"**********"}' == encode_body(None, Reset(note=10 * "*"))
 
 
 @pytest.mark.parametrize(
