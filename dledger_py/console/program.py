@@ -28,6 +28,7 @@ from dledger_py.runtime.port_checks import (
     listen_at,
 )
 from dledger_py.runtime.settings import SettingsError, settings_in_environment
+from dledger_py.values.cluster_urls import hide_secrets
 
 log = structlog.get_logger()
 
@@ -54,7 +55,7 @@ def run(
             _parse_listen(listen),
         )
     except ValueError as error:
-        print(f"dledger: {error}", file=sys.stderr)
+        print(hide_secrets(f"dledger: {error}"), file=sys.stderr)
         return 2
     try:
         requires_sign_in = _read_access_mode(listen_address) == "enforcing"

@@ -130,5 +130,7 @@ def _explain(error: json.JSONDecodeError) -> str:
         matching_advice = (advice for start, advice in _ADVICE if re.match(start, rest))
         advice = next(matching_advice, "this is not valid JSON")
     excerpt = rest.partition("\n")[0].strip(" \t")[:SHOWN_MAX]
-    found_text = f", found {excerpt!r}" if excerpt else ""
+    # A file that has no object or array is some other file, which may consist of a secret.
+    is_quotable = excerpt and re.search(r"(?m)^\s*[{\[]", error.doc)
+    found_text = f", found {excerpt!r}" if is_quotable else ""
     return f"{location}: {error.msg.removesuffix(' at')}{found_text}; {advice}"

@@ -17,6 +17,7 @@ from dledger_py.readers.text_files import write_utf8
 from dledger_py.runtime import logs, process, settings
 from dledger_py.runtime.interpreter import describe_interpreter
 from dledger_py.runtime.property_settings import PropertyFormat
+from dledger_py.values.cluster_urls import hide_secrets
 
 log = structlog.get_logger()
 
@@ -71,7 +72,7 @@ def run_server[ConfigT: ServerConfig](
         check(loaded_settings)
         logs.configure(level=loaded_settings.config.log_level)
     except ValueError as error:
-        print(f"{name}: {error}", file=sys.stderr)
+        print(hide_secrets(f"{name}: {error}"), file=sys.stderr)
         return settings.EXIT_SETTINGS
     log.info(
         "process.started",

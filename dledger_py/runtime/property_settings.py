@@ -134,8 +134,7 @@ class PropertyFormat:
             if path.suffix.lower() in (".conf", ".properties"):
                 raise
             return None
-        # A key with a dot is one of our own, so it may equally be TOML.
-        if not any("." not in entry.key and self._is_known(entry.key) for entry in entries):
+        if not any(self._is_typical(entry.key, text) for entry in entries):
             return None
         for entry in entries:
             entry.check_encoding()
@@ -151,8 +150,16 @@ class PropertyFormat:
             setting = self.key_mappings[name].setting
         return f"; the equivalent of RocketMQ's {name} is {setting}" if setting else ""
 
-    def _is_known(self, key: str) -> bool:
-        return key in self.key_mappings or key in self.combined or bool(self._find_ignored(key))
+    def _is_typical(self, key: str, text: str) -> bool:
+        """Check whether a key shows that `text` is a property file."""
+        if "." in key:  # It is one of our own, so the file may equally be TOML.
+            return False
+        if key in self.key_mappings or key in self.combined:
+            return True
+        # The patterns also match words of other files, such as a secret file's `authority`, and
+        # the notes would then quote that file.
+        assignment = rf"(?m)^[ \t]*{re.escape(key)}[ \t]*[=:][ \t]*[^=\s]"
+        return bool(self._find_ignored(key) and re.search(assignment, text))
 
     def _find_ignored(self, key: str) -> IgnoredKeys | None:
         return next((key_set for key_set in self.ignored_keys if key_set.keys.fullmatch(key)), None)

@@ -90,8 +90,11 @@ def is_url(text: str) -> bool:
 
 
 def hide_secrets(text: str) -> str:
-    """Return a message in which the secret of every URL is hidden."""
-    return re.sub(r"(://[^:/\s]*:)\S*@", rf"\1{HIDDEN}@", text)
+    """Return a message in which the secret of every URL is hidden.
+
+    A URL that was taken for a path has lost one of its two slashes. `_FORM` is not a URL.
+    """
+    return re.sub(r"(://?(?!\[USER:)[^:/\s]*:)\S*@", rf"\1{HIDDEN}@", text)
 
 
 def with_port(host: str) -> str:

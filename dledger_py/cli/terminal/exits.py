@@ -15,6 +15,8 @@ The exit codes of the servers (70 for a fatal error, 78 for invalid settings) ar
 import sys
 from typing import NoReturn
 
+from dledger_py.values.cluster_urls import hide_secrets
+
 DONE = 0
 FAILED = 1
 USAGE = 2
@@ -55,6 +57,6 @@ def describe(error: BaseException) -> tuple[int, str] | None:
 
 
 def fail(message: str, code: int = FAILED) -> NoReturn:
-    """Print the message to standard error and exit with *code*."""
-    print(f"dledger: {message}", file=sys.stderr)
+    """Print the message to standard error, without the secret of any URL, and exit with *code*."""
+    print(f"dledger: {hide_secrets(message)}", file=sys.stderr)
     sys.exit(code)

@@ -12,6 +12,7 @@ from typing import Any
 
 from attrs import frozen
 
+from dledger_py.values.cluster_urls import hide_secrets
 from dledger_py.values.json_output import json_text
 
 GAP = "  "
@@ -139,7 +140,7 @@ def hint(text: str) -> None:
 
     The note goes to standard error, so that programs can still parse standard output.
     """
-    print(f"dledger: {printable(text)}", file=sys.stderr, flush=True)
+    print(f"dledger: {printable(hide_secrets(text))}", file=sys.stderr, flush=True)
 
 
 def say(text: str = "", *, style: str | None = None) -> None:
