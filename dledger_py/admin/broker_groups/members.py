@@ -16,7 +16,7 @@ from dledger_py.admin.broker_groups.replacement import replacement_address
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.blocked_keys import blocked_key_findings
 from dledger_py.admin.health.definition_health import definition_findings
-from dledger_py.admin.health.health import Health, evaluate_health
+from dledger_py.admin.health.health import Health, evaluate_health, with_findings
 from dledger_py.admin.health.site_health import read_sites
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
@@ -135,9 +135,9 @@ class MemberAdmin(AccessAdmin):
         stable = await self._stable_address_states(name_servers, members_to_check)
         sites = await read_sites(self, name_servers, members, stable)
         report = evaluate_health(name_servers, members, expected=groups, stable=stable, sites=sites)
-        notes = await definition_findings(self, members)
-        notes += await blocked_key_findings(self, members)
-        return evolve(report, findings=(*report.findings, *notes))
+        findings = await definition_findings(self, members)
+        findings += await blocked_key_findings(self, members)
+        return with_findings(report, findings)
 
     async def _stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]

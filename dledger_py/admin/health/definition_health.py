@@ -1,17 +1,21 @@
 """Finds the definitions that differ between the broker groups of a cluster, for `Admin.health`.
 
-Invariants: Every finding is a note, because an operator may have chosen a difference. A cluster
-with one broker group costs no request. Other clusters cost one request per group unless their
-digests differ. Only Get on the cluster is needed.
+Invariants: A lasting difference between users is a gap in the protection, because a revocation may
+have missed a group. Every other finding is a note, because an operator may have chosen the
+difference. A cluster with one broker group costs no request. Other clusters cost one request per
+group unless their digests differ. Only Get on the cluster is needed.
 
 See also: `definition_repair` removes the differences.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from typing import Final
 
 import anyio
+from attrs import evolve
 
+from dledger_py.admin.health.protection_health import FINDING_SUBJECT
 from dledger_py.admin.health.settings_health import Runtimes, differing_settings
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requests.membership import by_group, leader_among
@@ -28,6 +32,7 @@ from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.remoting.commands.definitions import (
     NOUNS,
     TOPIC,
+    USER,
     DefinitionSummary,
     GetDefinitions,
     GetDefinitionSummary,
@@ -43,6 +48,9 @@ from dledger_py.remoting.definition_tables import (
 
 Ask = Callable[[GetDefinitions], Awaitable[bytes]]
 """Sends a request to one broker group, and returns the body of the response."""
+
+IN_PROGRESS_MS: Final = 5_000
+"""For this long after a change, its command may still be delivering it to other broker groups."""
 
 
 async def definition_findings(
@@ -117,10 +125,30 @@ async def _differences(kind: str, groups: Mapping[str, Ask]) -> list[Finding]:
     if different := differences(kind, tables):
         names = listing(f"{name} ({describe_difference(name, t)})" for name, t in different.items())
         advice = "run `dledger admin repairDefinitions --dry-run`"
-        notes.append(_note(f"{NOUNS[kind]}s differ between broker groups: {names}; {advice}"))
+        finding = _note(f"{NOUNS[kind]}s differ between broker groups: {names}; {advice}")
+        if kind == USER and any(_is_lasting(name, tables) for name in different):
+            finding = evolve(finding, severity=Severity.DEGRADED, about=FINDING_SUBJECT)
+        notes.append(finding)
     if kind == TOPIC and (deleted := missed_deletions(tables)):
         notes.append(_note(describe_deleted_topics(deleted)))
     return notes
+
+
+def _is_lasting(user: str, tables: Tables) -> bool:
+    """Check whether a user differs although no command and no new group is about to copy it."""
+    versions = [
+        table.get(user)
+        for table in tables.values()
+        if user in table.definitions or not table.is_adopting
+    ]
+    now_ms = _now_ms()
+    ages_ms = (now_ms - v.changed_ms for v in versions if v.changed_ms is not None)
+    differs = any(version.fingerprint != versions[0].fingerprint for version in versions)
+    return differs and all(age_ms >= IN_PROGRESS_MS for age_ms in ages_ms)
+
+
+def _now_ms() -> int:
+    return int(anyio.current_time() * 1000)
 
 
 def describe_deleted_topics(holders: Mapping[str, Sequence[str]]) -> str:
@@ -138,7 +166,7 @@ async def read_tables(groups: Mapping[str, Ask], kind: str) -> Tables:
 
     async def read(name: str) -> Table:
         with decoding_from(name):
-            return await read_table(groups[name], request, lambda: int(anyio.current_time() * 1000))
+            return await read_table(groups[name], request, _now_ms)
 
     return dict(zip(groups, await map_concurrently(groups, read), strict=True))
 

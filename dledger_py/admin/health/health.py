@@ -158,6 +158,26 @@ class Health:
         )
 
 
+def with_findings(report: Health, findings: Sequence[Finding]) -> Health:
+    """Add the findings that needed further requests. Those about the protection concern users."""
+    protection = report.protection
+    if protection.access_control == "off":  # No server looks at the users.
+        findings = [
+            evolve(finding, severity=Severity.NOTE) if finding.about == FINDING_SUBJECT else finding
+            for finding in findings
+        ]
+    elif any(finding.about == FINDING_SUBJECT for finding in findings):
+        protection = evolve(protection, access_control="partial")
+    return evolve(
+        report, findings=_worst_first([*report.findings, *findings]), protection=protection
+    )
+
+
+def _worst_first(findings: Sequence[Finding]) -> tuple[Finding, ...]:
+    order = list(Severity)[::-1]
+    return tuple(sorted(findings, key=lambda finding: order.index(finding.severity)))
+
+
 def _forbids_restart(finding: Finding) -> bool:
     is_ignored = finding.about in (FINDING_SUBJECT, CHORE_SUBJECT)
     return finding.severity is not Severity.NOTE and not is_ignored
@@ -226,11 +246,10 @@ def evaluate_health(
     findings += chore_findings(name_servers, members)
     protection, problems = evaluate_protection(name_servers, members)
     findings += problems
-    worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
         groups=tuple(groups),
-        findings=tuple(sorted(findings, key=lambda problem: worst_first.index(problem.severity))),
+        findings=_worst_first(findings),
         protection=protection,
     )
 

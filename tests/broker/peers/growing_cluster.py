@@ -91,7 +91,7 @@ class GrowingCluster:
     async def notes(self, admin: Admin | None = None) -> list[str]:
         """Return what `health` reports about definitions."""
         findings = (await (admin or self.admin).health()).findings
-        return [finding.text for finding in findings if finding.about == "definitions"]
+        return [f.text for f in findings if f.about == "definitions" or "users differ" in f.text]
 
     async def repair(self, *options: str):
         """Run `dledger admin repairDefinitions` with the cluster key."""

@@ -16,11 +16,17 @@ from dledger_py.admin.requests.requester import ask
 from dledger_py.client.errors import AccessDenied, Refused
 from dledger_py.remoting import definition_tables
 from dledger_py.remoting.commands.access import CreateAcl, DeleteUser, UpdateUser, UserInfo
-from dledger_py.remoting.commands.definitions import CopyUsers, GetDefinitions, UserNames
+from dledger_py.remoting.commands.definitions import (
+    CopyUsers,
+    Definition,
+    GetDefinitions,
+    UserNames,
+)
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.quotas import SetQuota
 from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.definition_tables import Table
 from tests.access.acls import acl
 from tests.broker.peers.growing_cluster import growing_cluster
 
@@ -63,6 +69,7 @@ async def age(cluster):
 
 
 async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_path, monkeypatch):
+    monkeypatch.setattr(definition_health, "IN_PROGRESS_MS", 50_000)
     async with two_groups(tmp_path, monkeypatch) as cluster:
         await cluster.ask(A, topic("Orders"))
         await cluster.ask(A, CreateGroup(), GroupConfig(group_name="billing"))
@@ -94,6 +101,37 @@ async def test_health_reports_each_difference_and_one_command_repairs_them(tmp_p
         state = await cluster.state(A)
         assert (4, True) == (state.topics.get("Orders").queues, state.topics.get("Orders").order)
         assert (await cluster.state(B)).users.get("shop") == state.users.get("shop")
+
+
+async def test_a_revocation_that_missed_a_group_degrades_the_cluster(tmp_path, monkeypatch):
+    async with two_groups(tmp_path, monkeypatch) as cluster:
+        await cluster.ask(A, DeleteUser(username="shop"))
+        await age(cluster)
+
+        report = await cluster.admin.health()
+        assert (False, True) == (report.healthy, report.allows_restart)
+        assert "half-protected" == report.protection.status
+        assert "shop (missing in broker-a); run `dledger admin repairD" in report.findings[0].text
+
+        await cluster.repair("--force")
+        report = await cluster.admin.health()
+        assert (True, "closed") == (report.healthy, report.protection.status)
+
+
+@pytest.mark.parametrize(
+    ("is_new", "deleted_ms_ago", "is_lasting"),
+    [(False, None, True), (False, 10, False), (True, None, False), (True, 60_000, True)],
+)
+async def test_a_change_in_progress_or_a_new_group_is_not_a_gap(is_new, deleted_ms_ago, is_lasting):
+    now_ms = definition_health._now_ms()
+    user = Definition(name="shop", fingerprint={}, changed_ms=now_ms - 90_000)
+    deletion = deleted_ms_ago and Definition(name="shop", changed_ms=now_ms - deleted_ms_ago)
+    tables = {
+        A: Table(definitions={"shop": user}),
+        B: Table(definitions={"shop": deletion} if deletion else {}, is_adopting=is_new),
+    }
+
+    assert is_lasting == definition_health._is_lasting("shop", tables)
 
 
 async def test_a_rotation_that_missed_a_group_cannot_be_finished_before_a_repair(
