@@ -154,6 +154,15 @@ class ClusterKeys:
         digest = hmac.digest("\n".join(self._secret_lines()).encode(), b"key file", "sha256")
         return digest.hex()[:_FINGERPRINT_CHARS]
 
+    @property
+    def key_id(self) -> str:
+        """A hash that identifies the key that signs and encrypts. It is not secret."""
+        return _key_id(self.keys[0])
+
+    def has_used(self, key_id: str) -> bool:
+        """Check whether this is the `key_id` of the file, or of an earlier version of it."""
+        return any(_key_id(key) == key_id for key, stage in self._stages().items() if stage)
+
     def _secret_lines(self) -> list[str]:
         keys = [key.decode() for key in self.keys]
         authorities = [f"authority {seed}" for seed in self.authority_seeds]
@@ -263,3 +272,7 @@ class ClusterKeys:
 
     def _derive_keys(self, purpose: bytes) -> list[bytes]:
         return [hmac.digest(key, purpose, "sha256") for key in self.keys]
+
+
+def _key_id(key: bytes) -> str:
+    return hmac.digest(key, b"key id", "sha256").hex()[:_FINGERPRINT_CHARS]

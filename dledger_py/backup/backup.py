@@ -196,7 +196,12 @@ def back_up(
         return job.run(keep_waiting, whole=whole)
 
 
-def check_empty(files: FileSystem, directory: str, ignored: Collection[str] = ()) -> None:
+def check_empty(
+    files: FileSystem,
+    directory: str,
+    ignored: Collection[str] = (),
+    remedy: str = "choose a new or empty directory",
+) -> None:
     """Raise NotEmpty unless the directory is empty or does not exist.
 
     The `ignored` names do not count, with or without a suffix.
@@ -210,7 +215,7 @@ def check_empty(files: FileSystem, directory: str, ignored: Collection[str] = ()
     if UNFINISHED_NAME in names:
         raise NotEmpty(f"directory {directory} contains an unfinished backup; remove it first")
     if names:
-        raise NotEmpty(f"directory {directory} is not empty (contains {names[0]})")
+        raise NotEmpty(f"directory {directory} is not empty (contains {names[0]}); {remedy}")
 
 
 def read_manifest(files: FileSystem, backup: str) -> Manifest:

@@ -129,7 +129,8 @@ def check_unused(files: FileSystem, directory: str) -> None:
     with suppress(FileNotFoundError, NotADirectoryError):
         if RESTORING_NAME in (names := files.list(directory)):
             ignored += [RESTORING_NAME, *_FOLDERS, *filter(_is_restored_file, names)]
-    check_empty(files, directory, ignored)
+    remedy = "to restore there, stop the broker, move its old data away, and repeat the command"
+    check_empty(files, directory, ignored, remedy)
 
 
 def _is_restored_file(name: str) -> bool:

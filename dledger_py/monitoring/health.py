@@ -169,8 +169,7 @@ def _check_member(
         )
     elif member.has_lost_data:
         text = (
-            f"is running at {member.address}, but has lost its data; see 'dledger admin "
-            "replaceMember'"
+            f"is running at {member.address}, but has lost its data; see 'dledger machine replace'"
         )
     elif member.site_problem:
         text = member.site_problem

@@ -74,10 +74,7 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
             member(2, raftDirectoryId="bb", **CANDIDATE),
         ),
         Severity.DEGRADED,
-        [
-            "n2 of broker-a is running at h:2, but has lost its data; see 'dledger admin "
-            "replaceMember'"
-        ],
+        ["n2 of broker-a is running at h:2, but has lost its data; see 'dledger machine replace'"],
     ),
     "a member close behind": (
         judged(member(0), member(1), member(2, raftDurableIndex="744")),

@@ -13,15 +13,19 @@ from attrs import evolve, field, frozen
 
 import dledger_py
 from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.users import User
 from dledger_py.admin.access.key_rotation import Purpose, first_step, next_step
 from dledger_py.admin.records import MemberState
+from dledger_py.broker.archive import backup_chunks
 from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.cli.machine import placement, setup
 from dledger_py.cli.machine.placement import place
 from dledger_py.cli.machine.system import HostPaths, System, hidden_path
 from dledger_py.cli.main import main
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load
+from tests.cli.data_directories import WHOSE, made
 
 MACHINES = ("127.0.0.1", "192.0.2.2", "192.0.2.3")
 
@@ -304,3 +308,66 @@ def test_a_machine_founds_the_cluster_only_if_it_has_never_had_data(host, member
 def test_a_new_machine_cannot_take_the_name_of_another():
     with pytest.raises(ValueError, match="already has a node n1"):
         place("mq9", tuple(FOUNDERS.values()), cluster(FOUNDERS, with_data=FOUNDERS), "n1")
+
+
+@pytest.mark.parametrize(
+    ("name", "runtime", "options", "expected"),
+    [
+        ("broker-a", {"groupCount": "3"}, (), 3),
+        ("broker-b", {}, (), 2),
+        ("broker-a", {"groupCount": "3"}, ("--set=group_count=2",), 2),
+    ],
+)
+def test_a_new_machine_runs_as_many_groups_as_the_cluster(
+    system, monkeypatch, name, runtime, options, expected
+):
+    cluster_name = BrokerConfig().cluster_name
+    member = MemberState(
+        cluster=cluster_name, broker_name=name, broker_id=1, address="", runtime=runtime
+    )
+    monkeypatch.setattr(setup, "_ask_cluster", lambda *_: (member,))
+
+    assert machine("setup", "cluster.secret", *options) == 0
+    assert load(BrokerConfig, system.paths.broker_settings).group_count == expected
+
+
+@pytest.fixture
+def backup(system, monkeypatch):
+    """Return a daily backup of two groups, made after a rotation whose result is `new.secret`."""
+    *_, rotated = rotations(ClusterKeys.read(Path("cluster.secret")), Purpose.KEY)
+    system.write(Path("new.secret"), rotated.text, is_secret=True)
+    settings = 'node = "n1"\ndata_dir = "old"\ngroup_count = 2\naccess.key_file = "new.secret"\n'
+    Path("old.toml").write_text(f'{settings}members.n1 = "127.0.0.1:10911"\n')
+    for name, directory in (("broker-a", "old"), ("broker-b", "old/broker-b")):
+        made(Path(directory), last=5, commit=5, whose=evolve(WHOSE, group=name))
+    path = Path("series/2027-01-02-030405Z")
+    assert machine("backup", "--config=old.toml", str(path)) == 0
+    return path
+
+
+def test_a_restore_needs_the_backups_key_and_takes_its_number_of_groups(system, backup, capsys):
+    for arguments, error in (
+        (f"cluster.secret --restore={backup}", "the latest `dledger access rotate-key`"),
+        ("new.secret --restore=series", f"such as the newest, {backup}"),
+        (f"new.secret --restore={backup}/broker-a", "name the directory that contains it"),
+        (f"new.secret --restore={backup} --set=group_count=1", "set group_count to 2"),
+    ):
+        assert machine("setup", *arguments.split()) != 0
+        assert error in capsys.readouterr().err
+        assert os.listdir(system.paths.state) == []
+
+    assert machine("setup", "new.secret", f"--restore={backup}") == 0
+    assert load(BrokerConfig, system.paths.broker_settings).group_count == 2
+    assert (system.paths.state / "broker/broker-b/hard-state").exists()
+
+
+def test_the_users_show_which_key_an_older_backup_needs(system, backup, monkeypatch):
+    for note in backup.glob("*/machine.json"):
+        note.unlink()
+    state, secret = ReplicatedState(), ClusterKeys.read(Path("new.secret")).encrypt("late", "s")
+    state.users.put(User(name="late", encrypted_secret=secret))
+    monkeypatch.setattr(backup_chunks, "final_state", lambda *_: state)
+
+    assert machine("setup", "cluster.secret", f"--restore={backup}") == 1
+    assert machine("setup", "cluster.secret", f"--restore={backup}", "--accept-data-loss") == 0
+    assert load(BrokerConfig, system.paths.broker_settings).group_count == 2

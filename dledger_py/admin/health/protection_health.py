@@ -187,8 +187,9 @@ def _warnings(reports: Sequence[tuple[str, ServerProtection]]) -> Iterator[_Prob
             yield name, "a rotation of the cluster key is unfinished", remedy
         if report.locked_out_users:
             remedy = (
-                "; add the earlier key to the key file as a line `retired KEY`, or give each "
-                "user a new secret with `dledger access update-user NAME --new-secret`"
+                "; if the cluster was restored with an outdated key file, install the latest one "
+                "with `dledger machine setup FILE`. Otherwise, add the missing key as a line "
+                "`retired KEY`, or run `dledger access update-user NAME --new-secret` for each user"
             )
             yield name, f"no key decrypts the secret of {listing(report.locked_out_users)}", remedy
 

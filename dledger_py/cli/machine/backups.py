@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,8 +25,10 @@ from dledger_py.cli.options.broker_settings import load_broker_config, machine_c
 from dledger_py.cli.options.declarations import JSON_WITHOUT_PROGRESS, combined
 from dledger_py.cli.terminal.exits import FAILED, USAGE, fail
 from dledger_py.cli.terminal.output import hint, print_json, say
+from dledger_py.runtime.group_layout import count_to_run
 
 if TYPE_CHECKING:
+    from dledger_py.access.cluster_keys import ClusterKeys
     from dledger_py.broker.settings.config import BrokerConfig
     from dledger_py.ledger.repair.group_recovery import RecoveredMember
 
@@ -38,6 +41,13 @@ _backup_options: Final = combined(
         metavar="NAME",
         help="Leave out a broker group, such as one that has been removed; repeatable.",
     ),
+)
+
+accept_data_loss_option: Final = click.option(
+    "--accept-data-loss",
+    is_flag=True,
+    help="Restore even if archived messages are missing, the bucket cannot be checked, or the "
+    "secret file lacks the backup's key.",
 )
 
 
@@ -117,6 +127,7 @@ def _add(root: Path, group: BrokerConfig, as_json: bool) -> dict[str, Any] | Non
     """Add one group to the backup and describe the result, or explain why it was left out."""
     from dledger_py.backup.backup import BackupError
     from dledger_py.backup.inspection import NoLog
+    from dledger_py.backup.machine_note import MachineNote, write_note
     from dledger_py.backup.manifest import BadBackup
     from dledger_py.broker.waiting.removal_record import is_removed
     from dledger_py.storage import Corrupt, RealFiles
@@ -137,6 +148,10 @@ def _add(root: Path, group: BrokerConfig, as_json: bool) -> dict[str, Any] | Non
             raise BackupError("; ".join(copy.damage) or copy.source.limitation(group.node))
         if not _missing(root, [name]):
             raise BackupError("another machine has added it in the meantime")
+        keys = _readable_keys(group)
+        key_id = keys.key_id if keys else ""
+        write_note(unfinished, MachineNote(key_id=key_id, group_count=group.group_count))
+        RealFiles().fsync_directory(str(unfinished))
         unfinished.rename(root / name)
         RealFiles().fsync_directory(str(root))
     except (NoLog, BackupError, BadBackup, Corrupt) as error:
@@ -147,6 +162,13 @@ def _add(root: Path, group: BrokerConfig, as_json: bool) -> dict[str, Any] | Non
     return copy.report(str(root / name), as_json=as_json)
 
 
+def _readable_keys(config: BrokerConfig) -> ClusterKeys | None:
+    """Return the broker's keys. A backup or a restore also works without access to them."""
+    with suppress(ValueError):
+        return config.access.read_keys()
+    return None
+
+
 @click.command()
 @_backup_options
 @JSON_WITHOUT_PROGRESS
@@ -154,6 +176,7 @@ def verify(root: Path, config_file: Path, without: Collection[str], as_json: boo
     """Verify that BACKUP has a sound backup of every broker group."""
     machine = load_broker_config(config_file)
     names = _group_names(machine, without)
+    _check_is_one_backup(root)
     bucket_config = config_file if machine.archive.bucket else None
     documents = [
         backups.verify_backup(str(root / name), bucket_config, as_json=as_json)
@@ -165,7 +188,7 @@ def verify(root: Path, config_file: Path, without: Collection[str], as_json: boo
 
 @click.command()
 @_backup_options
-@backups.accept_missing_chunks_option
+@accept_data_loss_option
 @JSON_WITHOUT_PROGRESS
 def restore(
     root: Path, config_file: Path, without: Collection[str], accept_data_loss: bool, as_json: bool
@@ -183,27 +206,43 @@ def restore_members(
     config_file: Path,
     without: Collection[str] = (),
     *,
+    keys: ClusterKeys | None = None,
     accept_data_loss: bool = False,
     as_json: bool = False,
 ) -> None:
-    """Restore the members that the settings describe, or exit with the reason why that fails."""
-    from dledger_py.backup.backup import is_backup
-    from dledger_py.storage.files import RealFiles
+    """Restore the members that the settings describe, or exit with the reason why that fails.
 
+    `keys` are those with which the broker will start, if its key file does not have them yet.
+    """
     machine = load_broker_config(config_file)
     if machine.ledger.join:
         fail(f"{config_file}: list the new groups' members, and remove ledger.join", USAGE)
     names = _group_names(machine, without)
+    _check_is_one_backup(root)
     if missing := _missing(root, names):
         fail(
             f"{root} has no backup of {', '.join(missing)}, so nothing was restored; copy each "
             "group's subdirectory there from the backup of a machine that had a member of it, or "
             "leave out a removed group with --without NAME"
         )
-    for path in sorted(root.iterdir()):
-        is_group = path.suffix != ".unfinished" and is_backup(RealFiles(), str(path))
-        if is_group and path.name not in {*names, *without}:
-            fail(f"{root} has a backup of {path.name}, which {config_file} does not run", USAGE)
+    if others := [name for name in _groups_in(root) if name not in {*names, *without}]:
+        count = count_to_run(machine.broker_name, others)
+        remedy = f"set group_count to {count}" if count > len(names) else "add it to the settings"
+        fail(
+            f"{root} has a backup of {others[0]}, which this machine's settings do not run; "
+            f"{remedy}, or leave it out with --without {others[0]}",
+            USAGE,
+        )
+    keys = keys or _readable_keys(machine)
+    if keys and not all(_has_keys_of(root / name, keys) for name in names):
+        problem = f"the secret file lacks a key that the cluster had when {root} was made"
+        if not accept_data_loss:
+            fail(
+                f"{problem}, so it is outdated or belongs to another cluster, and nothing was "
+                "restored. Use the file from the latest `dledger access rotate-key`. If every copy "
+                "of it is lost, add --accept-data-loss"
+            )
+        hint(f"{problem}; if it is an old file, rotate the key, and give the users new secrets")
     bucket_config = config_file if machine.archive.bucket else None
     prepared = [
         backups.Restore.prepare(
@@ -226,6 +265,60 @@ def restore_members(
             hint("the restore is incomplete; repeat it before you start the broker")
     if as_json:
         print_json({"groups": documents})
+
+
+def group_count_of(root: Path, first_name: str, without: Collection[str]) -> int:
+    """Return the `group_count` of the cluster that was backed up."""
+    from dledger_py.backup.machine_note import read_note
+
+    names = [name for name in _groups_in(root) if name not in without]
+    with backups.reported_errors(str(root)):
+        recorded = [read_note(root / name).group_count for name in names]
+    return max([count_to_run(first_name, names), *recorded])
+
+
+def _groups_in(root: Path) -> list[str]:
+    from dledger_py.backup.backup import is_backup
+    from dledger_py.storage.files import RealFiles
+
+    paths = (path for path in sorted(root.iterdir()) if path.suffix != ".unfinished")
+    return [path.name for path in paths if is_backup(RealFiles(), str(path))]
+
+
+def _check_is_one_backup(root: Path) -> None:
+    """Exit if the directory is one level above or below a cluster's backup."""
+    from dledger_py.backup.manifest import MANIFEST_NAME
+
+    if (root / MANIFEST_NAME).exists():
+        fail(f"{root} is the backup of one broker group; name the directory that contains it")
+    dated = root.glob(f"{backup_series.NAME_PATTERN}/*/{MANIFEST_NAME}")
+    finished = [path.parents[1] for path in dated if path.parent.suffix != ".unfinished"]
+    if finished and not _groups_in(root):
+        fail(
+            f"{root} is a series of backups; name one of them, such as the newest, {max(finished)}"
+        )
+
+
+def _has_keys_of(backup: Path, keys: ClusterKeys) -> bool:
+    """Check whether the keys are at least as new as a group's backup.
+
+    Older ones would put a retired key and authority back in force, and lock out the newer users.
+    """
+    from dledger_py.backup.backup import read_manifest
+    from dledger_py.backup.machine_note import read_note
+    from dledger_py.backup.manifest import BadBackup
+    from dledger_py.broker.archive.backup_chunks import final_state
+    from dledger_py.storage import Corrupt, RealFiles
+
+    files, source = RealFiles(), str(backup)
+    with backups.reported_errors(source):
+        if key_id := read_note(backup).key_id:
+            return keys.has_used(key_id)
+    try:  # Only the users' secrets show which keys the cluster had.
+        users = final_state(files, source, read_manifest(files, source)).users
+    except BadBackup, Corrupt, OSError, ValueError:
+        return True  # `Restore.prepare` refuses the backup, and describes the damage.
+    return all(keys.decrypt(user.name, user.encrypted_secret) for user in users)
 
 
 def _find_restored(root: Path, group: BrokerConfig) -> RecoveredMember | None:

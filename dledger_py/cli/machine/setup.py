@@ -13,7 +13,8 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +23,7 @@ import click
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin.records import MemberState, NameServerState
 from dledger_py.admin.wording import listing
-from dledger_py.cli.machine.backups import restore_members
+from dledger_py.cli.machine.backups import accept_data_loss_option, group_count_of, restore_members
 from dledger_py.cli.machine.placement import BROKER_PORT, FOUNDERS_MAX, Placement, own_hosts, place
 from dledger_py.cli.machine.system import BACKUP_TIMER, SERVERS, System
 from dledger_py.cli.options.broker_settings import broker_admin, load_broker_config
@@ -34,6 +35,7 @@ from dledger_py.cli.terminal.output import hint, say
 from dledger_py.client.errors import AUTH_ERRORS
 from dledger_py.monitoring.protection import ServerProtection
 from dledger_py.runtime.addresses import is_ip, join_address, look_up
+from dledger_py.runtime.group_layout import count_to_run
 from dledger_py.runtime.settings import SettingsError
 
 if TYPE_CHECKING:
@@ -124,6 +126,7 @@ def init(machines: tuple[str, ...], out: Path) -> None:
     metavar="NAME",
     help="With --restore, leave out a broker group that has been removed; repeatable.",
 )
+@accept_data_loss_option
 def setup(
     secret_file: Path,
     host: str | None,
@@ -132,6 +135,7 @@ def setup(
     open_metrics: bool,
     backup: Path | None,
     without: tuple[str, ...],
+    accept_data_loss: bool,
 ) -> None:
     """Make this machine part of the cluster whose secret file is FILE. Run it as root.
 
@@ -173,6 +177,13 @@ def setup(
         if backup and placement.joins:
             founders = listing(keys.machines[:FOUNDERS_MAX])
             fail(f"restore the backup on {founders}, and add this machine afterwards")
+        count = (
+            group_count_of(backup, config.broker_name, without)
+            if backup
+            else _group_count(config, members or ())
+        )
+        if count > config.group_count and not config.groups:
+            changes = (f"group_count={count}", *changes)  # The operator's own value prevails.
     config, texts = files(placement)
     if current is not None and _has_data(current):
         _check_keeps_data(current, config, node if is_placed else None)
@@ -182,7 +193,8 @@ def setup(
         if paths.state not in directory.parents:  # The servers create what is inside it.
             system.create_private_directory(directory)
     if backup is not None:
-        _restore(system, backup, without, texts[paths.broker_settings])
+        with _temporary_settings(system, texts[paths.broker_settings]) as settings:
+            restore_members(backup, settings, without, keys=keys, accept_data_loss=accept_data_loss)
     system.write(paths.secret_file, keys.text, is_secret=True)
     changed = [system.write(*file) for file in (*texts.items(), *system.units())]
     if Path.home().stat().st_uid == os.getuid():  # `sudo -E` keeps another user's home.
@@ -313,12 +325,22 @@ def _installed_keys(keys: ClusterKeys, given: Path, installed: Path) -> ClusterK
     )
 
 
-def _restore(system: System, backup: Path, without: Sequence[str], settings_text: str) -> None:
-    """Restore a backup. The machine keeps its old settings if that is refused."""
+def _group_count(config: BrokerConfig, members: Sequence[MemberState]) -> int:
+    """Return the `group_count` of the other machines, whose members may not all respond."""
+    own = [member for member in members if member.cluster == config.cluster_name]
+    reported = [member.index("groupCount") or 1 for member in own]
+    return max(
+        [count_to_run(config.broker_name, [member.broker_name for member in own]), *reported]
+    )
+
+
+@contextmanager
+def _temporary_settings(system: System, text: str) -> Iterator[Path]:
+    """Provide the settings for a restore, so that the machine keeps its own if that is refused."""
     settings = system.paths.state / "restore.toml"
-    system.write(settings, settings_text, is_secret=True)
+    system.write(settings, text, is_secret=True)
     try:
-        restore_members(backup, settings, without)
+        yield settings
     finally:
         settings.unlink()
 
