@@ -11,6 +11,7 @@ from typing import Any
 
 from attrs import define, evolve, field
 
+from dledger_py.access.users import User
 from dledger_py.archive.bucket_note import read_note
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.archive.folder import ArchiveFolder
@@ -166,6 +167,15 @@ def check_archive(backup: str, config: Path | None, progress: ProgressReporter) 
     if archive.objects and archive.settings.bucket:
         archive.check_bucket(progress)
     return archive
+
+
+def users_in(backup: str) -> list[User]:
+    """Return a backup's users, or none if it is damaged, which `check_archive` then reports."""
+    files = RealFiles()
+    try:
+        return list(backup_chunks.final_state(files, backup, read_manifest(files, backup)).users)
+    except BadBackup, Corrupt, OSError, ValueError:
+        return []
 
 
 def _load_settings(config: Path) -> ArchiveSettings:

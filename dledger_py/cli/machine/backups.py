@@ -304,21 +304,14 @@ def _has_keys_of(backup: Path, keys: ClusterKeys) -> bool:
 
     Older ones would put a retired key and authority back in force, and lock out the newer users.
     """
-    from dledger_py.backup.backup import read_manifest
     from dledger_py.backup.machine_note import read_note
-    from dledger_py.backup.manifest import BadBackup
-    from dledger_py.broker.archive.backup_chunks import final_state
-    from dledger_py.storage import Corrupt, RealFiles
+    from dledger_py.cli.log.backup_archive import users_in
 
-    files, source = RealFiles(), str(backup)
-    with backups.reported_errors(source):
+    with backups.reported_errors(str(backup)):
         if key_id := read_note(backup).key_id:
             return keys.has_used(key_id)
-    try:  # Only the users' secrets show which keys the cluster had.
-        users = final_state(files, source, read_manifest(files, source)).users
-    except BadBackup, Corrupt, OSError, ValueError:
-        return True  # `Restore.prepare` refuses the backup, and describes the damage.
-    return all(keys.decrypt(user.name, user.encrypted_secret) for user in users)
+    # Only the users' secrets show which keys the cluster had.
+    return all(keys.decrypt(user.name, user.encrypted_secret) for user in users_in(str(backup)))
 
 
 def _find_restored(root: Path, group: BrokerConfig) -> RecoveredMember | None:
