@@ -1,8 +1,11 @@
 """Reads the cluster's address from the environment, for programs and the command line."""
 
 import os
+from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
+from dledger_py.readers.text_files import read_file
 from dledger_py.values.cluster_urls import ClusterUrl, is_url
 
 
@@ -56,7 +59,7 @@ def find_name_server_variable() -> tuple[str, str | ClusterUrl] | None:
     for part, rival in (
         ("the name servers", name == URL_VARIABLE and _names_other_servers(url)),
         ("the credentials", url.user and first_set(*CREDENTIAL_VARIABLES)),
-        ("the CA", url.authorities and first_set(CA_VARIABLE)),
+        ("the CA", url.authorities and _names_other_authority(url)),
     ):
         if rival:
             raise ValueError(f"{name} and {rival} both specify {part}; unset one of them")
@@ -72,3 +75,15 @@ def _names_other_servers(url: ClusterUrl) -> str | None:
     """Return the older variable's name if it has an address that the URL lacks."""
     addresses = os.environ.get(NAMESRV_VARIABLE, "").replace(",", " ").replace(";", " ").split()
     return None if set(addresses) <= set(url.name_servers) else NAMESRV_VARIABLE
+
+
+def _names_other_authority(url: ClusterUrl) -> str | None:
+    """Return the CA variable's name if it is set, and its file has none of the URL's CAs."""
+    if first_set(CA_VARIABLE) is None:
+        return None
+    from dledger_py.authority import identifiers_in
+
+    with suppress(OSError, ValueError):
+        if set(url.authorities) & set(identifiers_in(read_file(Path(os.environ[CA_VARIABLE])))):
+            return None
+    return CA_VARIABLE

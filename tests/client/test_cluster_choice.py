@@ -54,6 +54,16 @@ def test_arguments_override_the_environment_and_a_url_stays_whole(
         assert "hunter2" not in repr(admin)
 
 
+def test_a_url_and_the_variable_may_name_the_same_ca(create, tmp_path):
+    variables = {"DLEDGER_URL": URL, "DLEDGER_TLS_CA": str(tmp_path / "ca.pem")}
+    (tmp_path / "ca.pem").write_text(AUTHORITY.certificate)
+    assert 1 == len(create({}, variables)._context.get_ca_certs())
+
+    (tmp_path / "ca.pem").write_text(Authority("another seed").certificate)
+    with pytest.raises(ClientError, match="both specify the CA"):
+        create({}, variables)
+
+
 def test_a_url_without_a_ca_uses_the_variable(create, tmp_path):
     (tmp_path / "ca.pem").write_text(AUTHORITY.certificate)
 
