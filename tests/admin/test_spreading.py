@@ -83,6 +83,7 @@ async def test_spreading_all_topics_moves_no_ordered_work_even_if_forced(tmp_pat
         for topic in ("Fifo", "Keyed", "periodic-report"):
             assert None is await site.config("b", topic)
             assert f"{topic} is skipped" in result.stderr
+        assert "resizeTopic -t Fifo --add b\n" in result.stderr
 
 
 async def test_a_periodic_job_without_stored_ticks_moves_only_with_confirmation(tmp_path):

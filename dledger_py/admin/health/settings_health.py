@@ -10,7 +10,9 @@ from dledger_py.monitoring.succession import BUCKET_SETTINGS, FILE_SETTINGS, Pro
 
 _SEVERITIES: Final = {"settingsProblems": Severity.DEGRADED, "settingsNotes": Severity.NOTE}
 _RETENTION_LIMITS: Final = ("fileReservedTime", "retentionBytes")
-_ADVICE: Final = "to make them equal, run `dledger admin updateBrokerConfig -c`"
+_ADVICE: Final = (
+    "if that is not intended, run `dledger admin updateBrokerConfig -c CLUSTER -k SETTING -v VALUE`"
+)
 
 Runtimes = Mapping[str, Mapping[str, str]]
 """The runtime statistics of a cluster's leaders, keyed by broker group."""

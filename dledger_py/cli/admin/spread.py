@@ -93,9 +93,11 @@ def spread_topics(
 def _describe_omission(move: KeyMove) -> str:
     if move.is_periodic:
         return f"{move.topic} is skipped, because a periodic job needs no further broker group"
+    added = sorted(move.after.keys() - move.before.keys()) if move.before else []
+    options = " ".join(f"--add {name}" for name in added or ["GROUP"])
     return (
         f"{move.topic} is skipped, because {move.reason}; to keep its order, run: "
-        f"dledger admin resizeTopic -t {move.topic} --add GROUP"
+        f"dledger admin resizeTopic -t {move.topic} {options}"
     )
 
 
