@@ -29,6 +29,7 @@ from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
 from dledger_py.broker.clients.tags_in_force import TagsInForce
 from dledger_py.broker.clock.group_clock import GroupClock
+from dledger_py.broker.consume.broadcast_resets import BroadcastResets
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.consume.lost_pulls import LostPulls
@@ -256,6 +257,9 @@ class BrokerContext:
         self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms, self._wake_ticker)
         self.new_subscriptions = NewSubscriptions(
             state, proposer, now_ms, has_name_servers=bool(self.config.namesrv)
+        )
+        self.broadcast_resets = BroadcastResets(
+            self.state, self.client_table, self.proposer, self.now_ms
         )
         self.tags_in_force = TagsInForce(
             state, self.client_table, proposer, self.limits, now_ms, lambda: self.leadership.leads

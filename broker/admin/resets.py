@@ -321,6 +321,7 @@ class ResetHandler:
                 self.canceller.call(lambda task: task.add(command, position), None)
             deferred.respond(self._respond(search))
 
+        broker.broadcast_resets.reset_proposed(command.group, command.topic, command.stamped_ms)
         broker.proposer.propose(command, on_applied, deferred.refuse)
 
     def _respond(self, search: _Search) -> Response[Any]:

@@ -73,7 +73,9 @@ class OffsetCommits:
             encode_command(command), lambda _reply: on_committed(None), on_committed
         )
 
-    def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
+    def end_reset(
+        self, group: str, topic: str, queue_id: int, offset: int, on_ended: Callable[[], None]
+    ) -> None:
         """Complete an offset reset, because the consumers have moved to the new offset.
 
         The reset invalidates earlier offset commits (see `state.resets`), so those commits must be
@@ -84,7 +86,7 @@ class OffsetCommits:
         command = EndResets(
             stamped_ms=self._now_ms(), group=group, topic=topic, queues=((queue_id, offset),)
         )
-        self._proposer.submit(encode_command(command))
+        self._proposer.submit(encode_command(command), lambda _reply: on_ended())
 
     @property
     def pending(self) -> bool:

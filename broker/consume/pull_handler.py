@@ -374,14 +374,15 @@ class PullHandler:
             announced_resets: dict[tuple[str, str, int], tuple[Reset, str | None]] = (
                 connection.attributes.setdefault(_ANNOUNCED_RESETS_KEY, {})
             )
-            offset, _stamped_ms = reset
+            offset, stamped_ms = reset
             was_announced = announced_resets.get(queue) == (reset, client)
             # The next pull may arrive before `EndResets` is applied.
             announced_resets[queue] = reset, client
             if request.queue_offset != offset and not was_announced:
                 self._respond_empty(pull, MOVED, "OFFSET_RESET", offset)
                 return
-            self.broker.offset_commits.end_reset(*queue, offset)
+            on_ended = partial(self.broker.broadcast_resets.reset_ended, *queue[:2], stamped_ms)
+            self.broker.offset_commits.end_reset(*queue, offset, on_ended)
             self._run_or_refuse(pull)
 
     # --- reading ---------------------------------------------------------------------------------

@@ -1,9 +1,11 @@
 """Tests of resetting and cloning consumer offsets."""
 
 import pytest
+from attrs import evolve
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.admin import resets as handler
+from dledger_py.broker.state.readers import readers_of
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -239,6 +241,20 @@ def test_a_reset_moves_a_broadcasting_consumer_that_has_its_own_group(harness) -
     harness.ask(reset(queue_id=0, offset=5))
 
     assert (21, 5) == moved(harness, pull(8))
+
+
+@pytest.mark.parametrize("had_offset", [False, True])
+def test_a_reset_does_not_make_a_topic_wait_for_broadcasting_consumers(harness, had_offset) -> None:
+    if had_offset:  # It belongs to clustering consumers that are stopped.
+        harness.ask(commit(8))
+    harness.beat(GROUP, "orders", model=MessageModel.BROADCASTING)
+    harness.ask(reset(0))
+
+    assert (0, 10) == moved(harness, pull(0))
+    assert [GROUP] == readers_of(harness.machine, "orders")
+    assert (0, 1) == moved(harness, evolve(pull(0), queue_id=1))
+
+    assert [GROUP] * had_offset == readers_of(harness.machine, "orders")
 
 
 @pytest.mark.parametrize("at", [8, 3, 10, 99, -1])
