@@ -11,10 +11,13 @@ A half message expires if it has been checked too many times or is too old. It i
 topic for expired half messages and is no longer pending. A half message is rolled back if its topic
 has been deleted.
 
+A gRPC producer does not say whether it answers checks, and all those of a topic are in one producer
+group. Unless the topic accepts only transactions, their checks therefore have no limit.
+
 Invariants:
 
 - Each check is recorded in the log before it is sent, so a half message is checked at most
-  `transaction_check_max` times, even across leader changes. While a member's files may have a
+  as often as its limit allows, even across leader changes. While a member's files may have a
   higher limit, a half message that has had its checks waits instead of expiring.
 - Unlike in RocketMQ, a check does not store the half message again, so all checks refer to the same
   log position.
@@ -51,6 +54,7 @@ from dledger_py.broker.produce.half_records import (
     immunity_ms,
     read_half,
 )
+from dledger_py.broker.produce.message_types import TRANSACTION, topic_type
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
@@ -111,10 +115,6 @@ class CheckTimes:
         if half.checks:
             due_ms = half.checked_ms + self.pause_ms(half.checks)
         return min(due_ms, half.stamped_ms + self.age_max_ms)
-
-    def is_expired(self, half: PendingHalfMessage, now_ms: int) -> bool:
-        """Check whether the half message should expire instead of being checked again."""
-        return half.checks >= self.checks_max or now_ms - half.stamped_ms >= self.age_max_ms
 
 
 @frozen
@@ -210,13 +210,13 @@ class CheckBack(ChoreTask):
             position = self._turns.popleft()
             if (half := self.broker.state.transactions.get(position)) is None:
                 self._drop_metadata(position)
-            elif not (self.times.is_expired(half, now_ms) or self._can_check(position, half)):
+            elif not (self._is_expired(position, half, now_ms) or self._can_check(position, half)):
                 self._due.add(position, now_ms + self.times.interval_ms)
             elif record := records.get(position) or await self._read(position, half):
                 read_bytes += half.size
                 if self._topic_was_deleted(position, record):  # It was waiting for its turn.
                     self._roll_back(position)
-                elif self.times.is_expired(half, now_ms):
+                elif self._is_expired(position, half, now_ms):
                     self._expire(position, record)
                 else:
                     to_check.append((position, record))
@@ -244,7 +244,7 @@ class CheckBack(ChoreTask):
                 self._roll_back(position)
             elif (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
                 self._due.add(position, due_ms)
-            elif self.times.is_expired(half, now_ms) or self._can_check(position, half):
+            elif self._is_expired(position, half, now_ms) or self._can_check(position, half):
                 self._turns.append(metadata.topic, position)
             else:
                 self._due.add(position, now_ms + self.times.interval_ms)
@@ -320,7 +320,9 @@ class CheckBack(ChoreTask):
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
             client = _next_client(half, self._producers(metadata))
             # Another leader may have made the last check while this scan was reading.
-            if client is not None and half.checks <= broker.config.transaction_check_max:
+            if client is not None and (
+                half.checks <= broker.config.transaction_check_max or self._is_unlimited(position)
+            ):
                 broker.rates.transaction_checks.total += 1
                 client.connection.request(
                     self._check(position, half, record), check_body(record, position, half)
@@ -331,7 +333,26 @@ class CheckBack(ChoreTask):
         """Return whether the half message has a check left, and a producer to receive it."""
         metadata = self._metadata.get(position)
         has_check_left = half.checks < self.broker.config.transaction_check_max
-        return has_check_left and metadata is not None and bool(self._producers(metadata))
+        may_check = has_check_left or self._is_unlimited(position)
+        return may_check and metadata is not None and bool(self._producers(metadata))
+
+    def _is_expired(self, position: int, half: PendingHalfMessage, now_ms: int) -> bool:
+        """Check whether the half message should expire instead of being checked again."""
+        times = self.times
+        has_had_its_checks = half.checks >= times.checks_max and not self._is_unlimited(position)
+        return has_had_its_checks or now_ms - half.stamped_ms >= times.age_max_ms
+
+    def _is_unlimited(self, position: int) -> bool:
+        """Check whether ordinary gRPC producers may receive a half message's checks.
+
+        The proxy names their producer group after the topic.
+        """
+        metadata = self._metadata.get(position)
+        return (
+            metadata is not None
+            and metadata.group == metadata.topic
+            and topic_type(self.broker.state.topics.get(metadata.topic)) != TRANSACTION
+        )
 
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
         """Return the producer group's connected clients that accept checks and may publish.

@@ -144,7 +144,11 @@ class SteppedCheckBack(CheckBack):
         first_ms = self._due.first()[0]
         for position, half in pending:
             details = self._metadata.get(position)
-            if details is None or self._producers(details) or times.is_expired(half, first_ms):
+            if (
+                details is None
+                or self._producers(details)
+                or self._is_expired(position, half, first_ms)
+            ):
                 return first_ms
         return min(half.stamped_ms for _position, half in pending) + times.age_max_ms
 

@@ -184,6 +184,20 @@ async def test_a_client_that_ignores_checks_uses_up_none(checker) -> None:
     assert 1 == await checker.after(30), "the sender has started a transaction"
 
 
+async def test_ordinary_grpc_producers_do_not_use_up_the_checks_of_their_topic(checker) -> None:
+    harness = checker.harness
+    prepared(harness, PGROUP="orders")
+    plain = harness.connect()
+    data = HeartbeatData(client_id="plain", producer_data_set=(ProducerData(group_name="orders"),))
+    for _ in range(20):
+        harness.ask(Heartbeat(), encode_heartbeat(data), by=plain)
+        await checker.after(300)
+    assert (20, 1) == (len(plain.told), len(harness.machine.transactions))
+
+    await checker.after(72 * 3600)
+    assert 0 == len(harness.machine.transactions)
+
+
 async def test_the_check_immunity_time_is_honoured(checker) -> None:
     prepared(checker.harness, CHECK_IMMUNITY_TIME_IN_SECONDS="60")
     checker.producer()
