@@ -71,7 +71,8 @@ def retry_policy(group: GroupConfig) -> pb.RetryPolicy:
         policy.exponential_backoff.max.FromMilliseconds(delays.longest_ms)
         policy.exponential_backoff.multiplier = delays.multiplier
     else:
-        policy.customized_backoff.next.extend(map(_duration, delays.delays_ms))
+        # The clients start with the first delay, whereas brokers skip some.
+        policy.customized_backoff.next.extend(map(_duration, delays.used_delays_ms))
     return policy
 
 

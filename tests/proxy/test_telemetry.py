@@ -32,7 +32,7 @@ async def test_settings_are_checked_and_completed(site, monkeypatch):
     got = await settings_for(client, publishing())
     assert (4 << 20, 3) == (got.publishing.max_body_size, got.backoff_policy.max_attempts)
     policy = (await settings_for(client, subscribing("shop", "orders"))).backoff_policy
-    assert (17, 18) == (policy.max_attempts, len(policy.customized_backoff.next))
+    assert (17, 10) == (policy.max_attempts, policy.customized_backoff.next[0].seconds)
     of_node = subscribing("shop")
     of_node.user_agent.language = pb.NODE_JS
     policy = (await settings_for(client, of_node)).backoff_policy
@@ -48,6 +48,11 @@ async def test_settings_are_checked_and_completed(site, monkeypatch):
         with pytest.raises(GrpcError) as raised:
             await settings_for(client, illegal)
         assert GrpcStatus.INVALID_ARGUMENT == raised.value.status
+
+
+def test_a_consumer_is_told_the_retry_delays_that_the_operator_wrote():
+    policy = retry_policy(GroupConfig(group_name="g", group_retry_policy=parse_policy("3s, 20s")))
+    assert [3, 20] == [delay.seconds for delay in policy.customized_backoff.next]
 
 
 @pytest.mark.parametrize("text", ["1s, 30d", "13h to 30d"])

@@ -77,6 +77,12 @@ INTENDED = (
         "we send the lite limits to every consumer, as Apache's proxy 5.5.0 does",
     ),
     Intended(
+        "Telemetry: .*",
+        r".0.settings.backoff_policy.customized_backoff.next.\d+",
+        r"\d+s|absent",
+        "a retry policy has the same delays for every consumer, so we omit the first two",
+    ),
+    Intended(
         "QueryRoute: no endpoints",
         r".*\.broker.endpoints(.scheme)?",
         r"\{\}|absent",
