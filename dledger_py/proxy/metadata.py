@@ -161,7 +161,7 @@ class Metadata:
     async def ensure_consumer_group(self, name: str, topics: Collection[str]) -> GroupConfig:
         """Return the consumer group's settings when a consumer starts.
 
-        If the consumer group does not exist and all the topics are FIFO topics, create the group
+        If the consumer group does not exist and all existing topics are FIFO topics, create it
         with ordered consumption enabled. This must happen before the consumer receives its
         settings, because a push consumer chooses between sequential and concurrent processing only
         once.
@@ -170,20 +170,25 @@ class Metadata:
             await self._create_if_ordered(name, topics)
         return await self.group(name)
 
-    async def group_for_pop(self, name: str, broker: str, topics: Collection[str]) -> GroupConfig:
+    async def group_for_pop(
+        self, name: str, broker: str, topics: Collection[str]
+    ) -> GroupConfig | None:
         """Like `ensure_consumer_group`, for a consumer whose settings may have named no topics.
 
-        A pop or a heartbeat would create the consumer group without ordered consumption.
+        A pop or a heartbeat would create the consumer group without ordered consumption. The
+        result is None if they must wait, because neither the group nor any of the topics exists.
         """
         group = await self._groups.get((name, broker))
         if group.exists:
             return group.config
+        if not await self._existing_types(topics):
+            return None
         await self._create_if_ordered(name, topics, broker)
         return await self.group(name, broker)
 
     async def _create_if_ordered(self, name: str, topics: Collection[str], *required: str) -> None:
         """Create the group on the broker groups that respond, which must include `required`."""
-        if not await self._are_fifo(topics):
+        if await self._existing_types(topics) != {"FIFO"}:
             return
         ordered = GroupConfig(group_name=name, consume_message_orderly=True)
         brokers = sorted({*await self._preferred_groups(), *required})
@@ -203,18 +208,17 @@ class Metadata:
         for broker_or_any in (*brokers, None):
             self._groups.discard((name, broker_or_any))
 
-    async def _are_fifo(self, names: Collection[str]) -> bool:
-        """Check that there is a topic, and that all the topics exist and are FIFO topics."""
+    async def _existing_types(self, names: Collection[str]) -> set[str]:
+        """Return the message types of those topics that exist."""
+        types = set()
         for name in names:
             try:
-                topic = await self.topic(name)
+                if (topic := await self.topic(name)).exists:
+                    types.add(topic.message_type)
             except ProxyError as error:
                 if error.code != pb.TOPIC_NOT_FOUND:
                     raise
-                return False
-            if topic.message_type != "FIFO":
-                return False
-        return bool(names)
+        return types
 
     async def body_bytes_max(self) -> int:
         """Return the largest message body size that any broker group accepts."""

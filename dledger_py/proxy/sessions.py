@@ -48,6 +48,8 @@ class Session:
     """The topics for which the client can receive transaction checks."""
     pending_commands: dict[str, trio.MemorySendChannel[rpc.TelemetryCommand]] = field(factory=dict)
     """The channels that are waiting for the client's responses to commands, keyed by nonce."""
+    is_concurrent: bool = False
+    """Whether this is a push consumer that processes a batch concurrently. It decides that once."""
     size_bytes: int = 0
     opened_s: float = field(factory=time.time)
 

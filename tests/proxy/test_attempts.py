@@ -77,6 +77,22 @@ async def test_new_consumer_group_for_fifo_topics_preserves_order(site):
     assert [] == await receive(site.client("second"))
 
 
+async def test_a_consumer_that_starts_before_its_fifo_topic_receives_in_order(site):
+    client, table = site.client(), (await site.broker()).client_table
+    await client.telemetry(subscribing("shop", "orders"))
+    assert [] == await receive(client)
+    await site.create_topic("news")
+    await site.client("later").telemetry(subscribing("later", "news"))
+    await site.group.wait_until(lambda: table.consumer_group("later"))
+
+    await site.create_topic(message_type="FIFO")
+    for body in (b"created", b"paid"):
+        await send(site.client("producer"), body, message_group="order 1")
+
+    assert [(b"created", 1)] == seen(await receive(client, 20))
+    assert [] == await receive(site.client("second"))
+
+
 @pytest.mark.parametrize("has_stream", [True, False])
 async def test_the_first_receive_orders_a_group_whose_settings_name_no_topics(site, has_stream):
     """The Rust client sends such settings, and may send its calls to another proxy."""
@@ -85,6 +101,7 @@ async def test_the_first_receive_orders_a_group_whose_settings_name_no_topics(si
     for body in (b"created", b"paid"):
         await send(client, body, message_group="order 1")
     if has_stream:
+        await site.create_topic("news")
         await client.telemetry(subscribing("shop"))
         await site.client("later").telemetry(subscribing("later", "news"))
         await site.group.wait_until(lambda: table.consumer_group("later"))

@@ -89,12 +89,15 @@ class SessionRegistrar:
             connection = await self._connections.get(address)
             registered: _Memberships = {}
             due_at: dict[_Membership, float] = {}
+            retry_at: dict[_Membership, float] = {}
             while not connection.closed:
                 change_event, memberships = self._sessions.changed, self._memberships(broker)
                 now, known = trio.current_time(), registered | memberships
+                retry_at = {membership: at for membership, at in retry_at.items() if at > now}
                 due = [
                     membership
                     for membership in known
+                    if membership not in retry_at
                     if registered.get(membership) != memberships.get(membership)
                     or due_at[membership] <= now
                 ]
@@ -104,6 +107,7 @@ class SessionRegistrar:
                     if details := memberships.get(membership):
                         is_new = membership not in registered
                         if is_new and not await self._try_prepare_group(broker, details[1]):
+                            retry_at[membership] = now + CHECK_INTERVAL_S
                             continue
                         await self._send_heartbeat(connection, membership, *details)
                         registered[membership] = details
@@ -116,14 +120,15 @@ class SessionRegistrar:
         self._active_members.remove((broker, address))
 
     async def _try_prepare_group(self, broker: str, consumer: ConsumerData | None) -> bool:
-        """Create an ordered group that the broker group has missed while it was unavailable."""
-        if consumer is not None:
-            topics = [subscription.topic for subscription in consumer.subscription_data_set]
-            try:
-                await self._metadata.group_for_pop(consumer.group_name, broker, topics)
-            except ProxyError:
-                return False
-        return True
+        """Create a missing group if it is to be ordered, and say whether a heartbeat may follow."""
+        if consumer is None:
+            return True
+        topics = [subscription.topic for subscription in consumer.subscription_data_set]
+        try:
+            config = await self._metadata.group_for_pop(consumer.group_name, broker, topics)
+        except ProxyError:
+            return False
+        return config is not None
 
     def _memberships(self, broker: str) -> _Memberships:
         memberships: _Memberships = {}

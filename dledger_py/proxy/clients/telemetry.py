@@ -144,6 +144,8 @@ class Telemetry:
                 for topic in subscribed_topics:
                     check_parent(group, topic)
             client_settings.complete_for_consumer(settings, group)
+            if is_first and settings.client_type == pb.PUSH_CONSUMER:
+                session.is_concurrent = not group.consume_message_orderly
             session.consumer = _with_version(consumer, self.proxy.brokers.clocks.now_ms())
         else:
             raise GrpcError(

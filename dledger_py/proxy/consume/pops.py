@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import Final
 
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.proxy.consume.deliveries import Delivery, parse_deliveries
 from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
@@ -123,10 +123,14 @@ class PopSender:
             await trio.lowlevel.checkpoint_if_cancelled()
             if receive.is_closed:
                 return True
-            with trio.CancelScope(shield=True):
-                batch = ReceivedBatch(
-                    await self._attempt(poll, broker, poll.request_for(config)), config
+            if config is None:  # The topic does not exist yet.
+                receive.accept(
+                    broker, ReceivedBatch([], GroupConfig(group_name=poll.consumer_group))
                 )
+                return True
+            request = self._sized_for_order(poll, config).request_for(config)
+            with trio.CancelScope(shield=True):
+                batch = ReceivedBatch(await self._attempt(poll, broker, request), config)
         except ProxyError as error:
             receive.record_failure(broker, error)
             health.is_suspect = error.code == pb.PROXY_TIMEOUT
@@ -136,7 +140,7 @@ class PopSender:
             self.release(poll, batch)
         return True
 
-    async def _prepare_group(self, poll: Poll, broker: str) -> GroupConfig:
+    async def _prepare_group(self, poll: Poll, broker: str) -> GroupConfig | None:
         """Return the group's settings, and allow for a filter that the client has not declared."""
         proxy, group = self.proxy, poll.consumer_group
         session = proxy.sessions.get(poll.caller)
@@ -145,6 +149,14 @@ class PopSender:
         now_ms = proxy.brokers.clocks.now_ms()
         proxy.sessions.add_subscription(poll.caller, group, poll.subscription, now_ms)
         return config
+
+    def _sized_for_order(self, poll: Poll, config: GroupConfig) -> Poll:
+        """Limit an ordered pop to one message if its consumer started as an unordered one."""
+        if config.consume_message_orderly:
+            session = self.proxy.sessions.get(poll.caller)
+            if session is not None and session.is_concurrent:
+                return evolve(poll, batch_size=1)
+        return poll
 
     async def _attempt(self, poll: Poll, broker: str, request: Pop) -> list[Delivery]:
         """Send one pop request and return its messages.
