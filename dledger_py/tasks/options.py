@@ -1,19 +1,17 @@
 """The options of one job, which `Task.using` validates."""
 
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Self
+from typing import Any, Self
 
 from attrs import evolve, frozen
 
 from dledger_py.client.arguments import checked_integer
 from dledger_py.tasks.messages import DELAY_MAX, check_key, check_run_after
 from dledger_py.tasks.stores import PRIORITIES
+from dledger_py.values.durations import check_not_timestamp
 from dledger_py.worker.options import checked_seconds
 
 type Duration = float | str | timedelta
-
-TIMESTAMP_S_MIN: Final = 1_000_000_000
-"""A number of seconds from here on is a Unix time since 2001, rather than 31 years or more."""
 
 
 @frozen(kw_only=True)
@@ -55,11 +53,8 @@ class JobOptions:
 
 
 def _checked_time(name: str, value: Duration | datetime) -> timedelta | datetime:
-    if isinstance(value, int | float) and value >= TIMESTAMP_S_MIN:
-        raise ValueError(
-            f"{name}={value} looks like a timestamp, but a number is a duration in seconds; pass "
-            "datetime.fromtimestamp(seconds, UTC), or a timedelta"
-        )
+    if isinstance(value, int | float):
+        check_not_timestamp(name, value)
     if not isinstance(value, datetime):
         least_s = 1 if name == "expires" else 0
         most_s = DELAY_MAX.total_seconds()

@@ -9,6 +9,7 @@ from dledger_py.client.messages import as_keys, not_a_string
 from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.properties import LITE_TOPIC, PRIORITY
+from dledger_py.values.durations import check_not_timestamp
 
 PRIORITY_MAX: Final = 2**31 - 1
 """The largest priority that clients in other languages can read."""
@@ -198,14 +199,16 @@ def delay_properties(delay: float | timedelta | datetime) -> dict[str, str]:
     A duration is measured in milliseconds on the broker's clock, from the time the message is
     stored.
 
-    **Raises** ValueError for a negative or infinite duration or a datetime without a time zone, and
-    TypeError for a value of another type.
+    **Raises** ValueError for a negative or infinite duration, a number that is a timestamp, or a
+    datetime without a time zone, and TypeError for a value of another type.
     """
     if isinstance(delay, int | float) and not isinstance(delay, bool):
         try:
-            delay = timedelta(seconds=delay)
+            duration = timedelta(seconds=delay)
         except OverflowError, ValueError:
             raise ValueError(f"delay is out of range, got {delay} s") from None
+        check_not_timestamp("delay", delay)
+        delay = duration
     if isinstance(delay, timedelta):
         if delay < timedelta():
             raise ValueError(f"delay must not be negative, got {delay.total_seconds():g} s")
