@@ -42,12 +42,12 @@ def test_a_negative_delay_or_naive_datetime_is_rejected(delay) -> None:
         delay_properties(delay)
 
 
-@on_both_loops
 def test_a_unix_time_is_not_taken_for_a_delay() -> None:
     with pytest.raises(ValueError, match="looks like a timestamp"):
         delay_properties(1_800_000_005.5)
 
 
+@on_both_loops
 async def test_a_delay_replaces_those_that_a_forwarded_message_has_inherited() -> None:
     inherited = dict.fromkeys(("DELAY", "TIMER_DELAY_SEC", "TIMER_DELIVER_MS"), "1")
     async with running_cluster() as cluster, connect(cluster.names.address, **TRANSACTIONAL) as mq:
