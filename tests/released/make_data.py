@@ -5,8 +5,9 @@ of data, add that data here and its check to `test_data`.
 
 The archive contains two data directories, `killed` and `stopped`, named for how their servers
 exited. Each has an `expected.json`. The servers enforce access control with a key that is generated
-for the archive and included in it. Both have a subdirectory, `groups`, with a cluster of two broker
-groups. A third directory, `promoted`, has a group with two sites.
+for the archive and included in it. Both have the subdirectory `groups`, with a cluster of two
+broker groups, and `unfinished`, with the data of feature level 10. A third directory, `promoted`,
+has a group with two sites.
 """
 
 import json
@@ -27,7 +28,7 @@ from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.capabilities import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
-from tests.released import level_4, level_6, level_7, level_8
+from tests.released import level_4, level_6, level_7, level_8, level_10
 from tests.released.ordered_pops import pop_one, send_ordered
 from tests.transactional import undecided
 
@@ -204,6 +205,9 @@ def main(archive):
             trio.run(partial(level_8.store, folder / level_8.FOLDER, kill=ending == "killed"))
             for kept in ("n0", "namesrv", "expected.json"):
                 tar.add(folder / level_8.FOLDER / kept, f"{ending}/{level_8.FOLDER}/{kept}")
+            trio.run(partial(level_10.store, folder / level_10.FOLDER, kill=ending == "killed"))
+            for kept in ("n0", "namesrv", level_10.KEY_FILE, "expected.json"):
+                tar.add(folder / level_10.FOLDER / kept, f"{ending}/{level_10.FOLDER}/{kept}")
         folder = Path(temporary) / level_7.FOLDER
         trio.run(level_7.store, folder, MODULES)
         for node in ("n0", "n1"):

@@ -23,7 +23,7 @@ from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 from dledger_py.storage.snapshot_format import HEADER_BLOCK_BYTES
 from tests.e2e.commands import dledger
 from tests.e2e.feature_levels import wait_level
-from tests.released import level_4, level_6, level_7, level_8
+from tests.released import level_4, level_6, level_7, level_8, level_10
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
 from tests.released.ordered_pops import BODIES, pop_one
 
@@ -309,3 +309,18 @@ def test_the_times_of_idle_consumer_groups_are_preserved(archive, tmp_path) -> N
 
     created_ms = state.change_times.get("topic", "KeptSettings")
     assert 0 < state.idle_groups.since_ms["kept-reader"] - created_ms < 300_000
+
+
+@pytest.mark.parametrize("ended", ["killed", "stopped"])
+@pytest.mark.parametrize("archive", archives_since(0, 12), ids=lambda path: path.name)
+async def test_the_unfinished_work_of_level_10_is_preserved(archive, ended, tmp_path) -> None:
+    folder = unpack(archive, tmp_path) / ended / level_10.FOLDER
+    expected = json.loads((folder / "expected.json").read_text())
+    set_clock(folder, "n0", ahead_s=expected["stored_at_s"] - time.time())
+    with trio.fail_after(DEADLINE_S):
+        async with level_10.one_member(folder, modules=MODULES).running() as cluster:
+            await cluster.wait_leader()
+            await level_10.check(cluster)
+
+    snapshot = max((folder / "n0/snapshots").iterdir())
+    level_10.check_state(restore_snapshot(snapshot.read_bytes()[HEADER_BLOCK_BYTES:])[0])
