@@ -3,7 +3,7 @@
 #   dledger access keygen cluster.key
 #   echo machines namesrv-0.namesrvs.dledger.svc namesrv-1.namesrvs.dledger.svc >> cluster.key
 #   kubectl create secret generic dledger-cluster-key --namespace dledger --from-file=cluster.key
-# `make manifest` generates this file from deploy/helm/dledger (digest 8ab9adfadd18).
+# `make manifest` generates this file from deploy/helm/dledger (digest fbfef220fde9).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

@@ -8,6 +8,7 @@ import pytest
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.client.credentials import Credentials
 from dledger_py.remoting.secret_files import create_secret_file
+from dledger_py.runtime import logs
 
 MARK = "Zq7Wx"
 SECRET = MARK * 8
@@ -67,6 +68,7 @@ def test_a_secret_in_the_wrong_place_is_not_printed(
     dledger, tmp_path, monkeypatch, reserved_port, use
 ):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(logs, "configure", lambda **_options: None)  # It would outlast the test.
     Path("broker.toml").write_text('node = "n0"\n')
     for name, text in FILES.items():
         create_secret_file(Path(name), text.format(port=reserved_port))

@@ -1,6 +1,5 @@
 """Tests of the pages that list and manage a consumer group's jobs."""
 
-import html
 import json
 import re
 
@@ -16,44 +15,11 @@ from dledger_py.console.pages import jobs as job_pages
 from dledger_py.worker import Worker
 from tests.admin.task_bodies import celery, django
 from tests.admin.two_groups import USER, open_two_groups
+from tests.console.job_lists import DEAD, GROUP, RETRYING, SCHEDULED, add_jobs, follow, links
 from tests.console.scenes import MARKUP, open_orders, signed_in
 from tests.console.visitor import Visitor, confirm, open_console, preview
 
 pytestmark = pytest.mark.usefixtures("patient_console")
-
-GROUP = "/group?name=billing"
-RETRYING, SCHEDULED, DEAD = (
-    f"/group/jobs?group=billing&state={state.key}" for state in jobs.LISTED_STATES
-)
-
-
-async def add_jobs(admin, visitor, *, retrying=0, scheduled=0, dead=0, expected="", **keys):
-    """Add jobs with bodies such as `dead-0`, and wait until the group's page counts them."""
-    async with connect(admin.name_servers, timeout_s=30, **keys) as client:
-        for state, count in {"retrying": retrying, "dead": dead, "scheduled": scheduled}.items():
-            for number in range(count):
-                delay = 3600 * (number + 1) if state == "scheduled" else None
-                await client.send("Orders", f"{state}-{number} {MARKUP}", tag=MARKUP, delay=delay)
-        async with client.pop_consumer("billing", "Orders", from_="first") as consumer:
-            for _ in range(retrying + dead):
-                message = await anext(consumer)
-                try:
-                    raise KeyError(MARKUP)
-                except KeyError as error:
-                    if message.body.startswith(b"dead"):
-                        message.reject(error)
-                    else:
-                        message.nack(retry_after=3600, reason=error)
-    await visitor.wait_for(
-        DEAD, expected or f"Retrying {retrying} Scheduled {scheduled} Dead {dead}"
-    )
-
-
-def links(page, label):
-    """Return the addresses of the links whose text starts with *label*."""
-    assert b"<i>" not in page.body
-    found = re.findall(rf'<a [^>]*href="([^"]*)"[^>]*>{label}', page.body.decode())
-    return [html.unescape(address) for address in found]
 
 
 def selection(path, page):
@@ -65,11 +31,6 @@ def make_unknown(monkeypatch, module, name):
     """Give a request a code that the brokers do not know, as if they were older."""
     unknown = type(name, (getattr(module, name),), {"code": 59_999, "__slots__": ()})
     monkeypatch.setattr(module, name, unknown)
-
-
-async def follow(visitor, page):
-    assert 303 == page.status, page.text
-    return await visitor.get(page.headers["Location"])
 
 
 async def test_the_group_page_shows_the_attempts_and_delays_of_its_worker():

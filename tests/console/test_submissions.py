@@ -7,8 +7,8 @@ from dledger_py.admin import groups
 from dledger_py.client import connect
 from dledger_py.console import app, submissions
 from dledger_py.console.pages import dead_letters
+from tests.console.job_lists import DEAD, add_jobs, follow, links
 from tests.console.scenes import open_orders
-from tests.console.test_jobs import DEAD, add_jobs, follow, links
 from tests.console.visitor import confirm
 
 pytestmark = pytest.mark.usefixtures("patient_console")

@@ -72,14 +72,17 @@ async def test_a_popped_message_has_attempts_and_a_next_delivery(harness, kind):
     consumer.fail(delivery)
 
     now_ms = harness.now_ms
-    assert (
-        RecordState(state=MessageState.IN_FLIGHT, next_delivery_ms=now_ms + LEASE_MS) == in_flight
+    assert (MessageState.IN_FLIGHT, now_ms + LEASE_MS, 0) == (
+        in_flight.state,
+        in_flight.next_delivery_ms,
+        in_flight.failed_attempts,
     )
     assert RecordState(
         state=MessageState.RETRYING,
         failed_attempts=1,
         next_delivery_ms=now_ms + RETRY_MS,
         last_error="a1 has failed",
+        is_selected=in_flight.is_selected,  # Only some kinds of consumers send heartbeats here.
     ) == await record_state(consumer, consumer.topic, 0, 0)
 
 

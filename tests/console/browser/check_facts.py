@@ -10,7 +10,7 @@ from dledger_py.cluster.local import LocalCluster
 from tests.admin.two_groups import SECRET, USER, without_broker_b
 from tests.console.browser.chromium import Tab, start_driver
 from tests.console.browser.shop import console_at, console_of
-from tests.console.test_missing_groups import NOTICE, SPANNING
+from tests.console.spanning_pages import NOTICE, SPANNING
 
 CONSENSUS = "/consensus?broker=broker-a"
 
