@@ -154,12 +154,17 @@ class PageRequest:
         try:
             yield log_fields
         except (Refused, ValueError) as error:
-            log.warning("console.change_refused", reason=str(error), **log_fields)
+            log.warning("console.change_refused", reason=_with_notes(error), **log_fields)
             raise
         except BaseException as error:
-            log.warning("console.change_unconfirmed", reason=str(error), **log_fields)
+            log.warning("console.change_unconfirmed", reason=_with_notes(error), **log_fields)
             raise
         log.info("console.changed", **log_fields)
+
+
+def _with_notes(error: BaseException) -> str:
+    """Describe an error with its notes, which say how far a change had come."""
+    return " ".join([str(error), *getattr(error, "__notes__", ())])
 
 
 def _number(name: str, text: str) -> int:

@@ -83,9 +83,12 @@ class Submission:
             await self._finished.wait()
 
     def outcome(self) -> Outcome | None:
-        """Return the outcome, unless it was first returned more than `REPEAT_S_MAX` ago."""
+        """Return the outcome, unless it was first returned more than `REPEAT_S_MAX` ago.
+
+        The outcome of a long change is kept, because it says how far the change has come.
+        """
         self._expires_s = min(self._expires_s, trio.current_time() + REPEAT_S_MAX)
-        if trio.current_time() > self._expires_s:
+        if trio.current_time() > self._expires_s and not self.activity:
             self.forget_outcome()
         return self._outcome
 

@@ -1,10 +1,13 @@
 """A form acts once, on what its user saw. `browser/check_forms.py` has more cases."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 import trio
 
-from dledger_py.admin import groups
+from dledger_py.admin import groups, jobs
 from dledger_py.client import connect
+from dledger_py.client.errors import Indefinite
 from dledger_py.console import app, submissions
 from dledger_py.console.pages import dead_letters
 from tests.console.job_lists import DEAD, add_jobs, follow, links
@@ -40,6 +43,9 @@ async def test_a_change_is_refused_if_it_has_become_costly_since_its_preview():
                 "/group/unsubscribe?group=billing&topic=Orders"
             ),
             "/group/reset": await visitor.get("/group/reset?group=billing&topic=Orders&to=end"),
+            "/group/purge": await visitor.get(
+                "/group/purge?group=billing&topic=Orders&step=preview"
+            ),
         }
         async with connect(admin.name_servers, timeout_s=30) as client:
             await client.send("Orders", b"after the previews")
@@ -61,6 +67,7 @@ async def test_a_long_resend_outlives_its_request_and_shows_its_progress(monkeyp
 
     monkeypatch.setattr(dead_letters, "_resend_from", wait_and_resend)
     monkeypatch.setattr(submissions, "PATIENCE_S", 0)
+    monkeypatch.setattr(submissions, "REPEAT_S_MAX", -1)
     async with open_orders() as (visitor, admin):
         await add_jobs(admin, visitor, dead=3)
         page = await visitor.get(*links(await visitor.get(DEAD), "Resend all"))
@@ -73,3 +80,27 @@ async def test_a_long_resend_outlives_its_request_and_shows_its_progress(monkeyp
         await visitor.wait_for(DEAD, "Dead 0")
         done = await follow(visitor, await visitor.post("/group/resend", page.fields))
         assert "Resent 3 dead letters" in done.text
+        assert "Resent 3 dead letters" in (await follow(visitor, await visitor.get(address))).text
+
+
+async def test_a_resend_that_cannot_list_its_dead_letters_says_that_nothing_changed(monkeypatch):
+    async with open_orders() as (visitor, admin):
+        await add_jobs(admin, visitor, dead=1)
+        page = await visitor.get(*links(await visitor.get(DEAD), "Resend all"))
+        monkeypatch.setattr(jobs, "list_jobs", AsyncMock(side_effect=Indefinite("no response")))
+
+        refusal = await confirm(visitor, "/group/resend", page)
+
+        assert (503, True) == (refusal.status, "Nothing was changed" in refusal.text)
+
+
+async def test_a_setting_that_has_changed_since_its_preview_is_not_overwritten():
+    async with open_orders() as (visitor, admin):
+        await groups.update(admin, "billing", {"retry_max_times": 3})
+        page = await visitor.get("/group/settings?name=billing&step=preview&retryMaxTimes=5")
+        await groups.update(admin, "billing", {"retry_max_times": 8})
+
+        refusal = await confirm(visitor, "/group/settings", page)
+
+        assert "has changed to 8 since the preview" in refusal.text
+        assert 8 == (await groups.settings(admin, "billing"))[0].config.retry_max_times

@@ -11,15 +11,15 @@ from math import inf
 from typing import Final
 
 import trio
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.admin import Admin, jobs
 from dledger_py.admin.messages import queue_browser
 from dledger_py.admin.requests.missing_groups import partial_results, report_missing
 from dledger_py.client import Queue
-from dledger_py.client.errors import NoRoute
+from dledger_py.client.errors import Indefinite, NoRoute
 from dledger_py.console.checks import Rejected
-from dledger_py.console.formats import counted, dead_letter_id, queue_link
+from dledger_py.console.formats import counted, dead_letter_id, queue_link, reason
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.forms import Fields
 from dledger_py.console.pages.jobs import (
@@ -72,8 +72,9 @@ async def previewed(ctx: PageRequest) -> Selection:
     ends = {Queue(topic, state.broker_name, state.queue_id): state.max_offset for state in states}
     selection = await _listed(ctx, reader, ends, trio.current_time() + PREVIEW_S_MAX)
     if not selection.count and selection.is_complete:
-        raise Rejected("No dead letters were found.", 404)
-    return selection
+        raise Rejected(" ".join(["No dead letters were found.", *selection.remarks]), 404)
+    remark = "Dead letters that arrive after this preview are left out."
+    return evolve(selection, remarks=[*selection.remarks, remark])
 
 
 async def confirmed(ctx: PageRequest) -> Selection:
@@ -82,10 +83,13 @@ async def confirmed(ctx: PageRequest) -> Selection:
         return await _named(ctx)
     end_ids = map(parse_id, ctx.fields.get("ends", "").split())
     ends = {queue_of(ctx.text("group"), end): end.offset for end in end_ids}
-    with partial_results() as missing:
-        selection = await _listed(ctx, ctx.viewer.admin, ends, inf)
     brokers = {queue.broker for queue in ends}  # The preview has named the other missing groups.
-    report_missing({broker: why for broker, why in missing.items() if broker in brokers})
+    try:
+        with partial_results() as missing:
+            selection = await _listed(ctx, ctx.viewer.admin, ends, inf)
+        report_missing({broker: why for broker, why in missing.items() if broker in brokers})
+    except Indefinite as error:  # Only a read has failed, so the outcome of the change is known.
+        raise Rejected(f"{reason(error)} Nothing was changed, so start again.", 503) from error
     return selection
 
 
@@ -120,7 +124,7 @@ async def _listed(
         offsets={queue: sorted(found) for queue, found in offsets.items()},
         fields=[*list_position(ctx).items(), ("all", "1"), ("ends", end_ids)],
         back=list_link(ctx, MessageState.DEAD),
-        remarks=[*remarks, "Dead letters that arrive after this preview are left out."],
+        remarks=remarks,
         is_complete=cursor is None,
     )
 

@@ -5,12 +5,20 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import job_actions, jobs
+from dledger_py.admin.costs import dropped_jobs
 from dledger_py.admin.messages.task_calls import task_call
 from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.forms import Field, Form, confirm, wants_preview
+from dledger_py.console.pages.forms import (
+    Field,
+    Form,
+    confirm,
+    consent_fields,
+    require_consent,
+    wants_preview,
+)
 from dledger_py.console.pages.jobs import list_link, list_position, parse_id
 from dledger_py.remoting.commands.job_actions import EndedWait
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
@@ -82,12 +90,14 @@ async def purge_form(ctx: PageRequest) -> Response:
         effects=_purge_effects(result),
         button="Purge",
         warnings=["This cannot be undone."],
+        extra_fields=consent_fields(dropped_jobs.of_purge(result)),
     )
 
 
 async def purge(ctx: PageRequest) -> Response:
     group, topic = ctx.text("group"), ctx.text("topic")
     with ctx.audit_change("purge_queue", group=group, topic=topic, scheduled=_drops_scheduled(ctx)):
+        require_consent(ctx, dropped_jobs.of_purge(await _purge(ctx, dry_run=True)))
         await _purge(ctx, dry_run=False)
     return ctx.redirect(link("/group", name=group), f"{topic} was purged for {group}.")
 

@@ -69,13 +69,17 @@ class SettingsEditor:
             costs=costs,
             warnings=warnings,
             button="Save settings",
-            extra_fields=[("edited", setting.key) for setting in edited],
+            extra_fields=[
+                *(("edited", setting.key) for setting in edited),
+                *((f"from.{setting.key}", describe_value(setting, old)) for setting in edited),
+            ],
         )
 
     async def save(self, action: str, **log_fields: object) -> Response:
         ctx = self.ctx
         edited = [setting for setting in self.table if setting.key in ctx.fields.getlist("edited")]
         try:
+            self._require_unchanged(edited)
             plan = self.stored.plan(self._new_settings(edited))
             values = {setting.key: ctx.text(setting.key, "") for setting in edited}
             with ctx.audit_change(action, settings=values, **log_fields):
@@ -83,6 +87,17 @@ class SettingsEditor:
         except (Rejected, ClientError) as error:
             return self.form.show(ctx, error)
         return ctx.redirect(self.back, "The settings were saved.")
+
+    def _require_unchanged(self, edited: Sequence[Setting]) -> None:
+        """**Raises** Rejected if an edited setting has a value that the preview did not show."""
+        for setting in edited:
+            current = describe_value(setting, self.stored.by_broker)
+            if self.ctx.fields.get(f"from.{setting.key}", current) != current:
+                raise Rejected(
+                    f"Nothing was saved, because “{setting.label}” has changed to {current} since "
+                    "the preview. Preview the change again.",
+                    409,
+                )
 
     def _edited(self) -> list[Setting]:
         """Return the settings whose fields no longer have their initial values."""
