@@ -2,6 +2,7 @@
 
 import json
 import sys
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from itertools import count
@@ -254,6 +255,20 @@ def test_binding_a_group_to_the_parent_that_it_reads_strands_only_its_retries(
     line = "admin updateSubGroup -g {g} --attributes +lite.bind.topic={t}"
 
     assert has_retry == ("strands 1 unfinished message" in run(shop.format(line), code=code).err)
+
+
+@pytest.mark.parametrize(("kind", "needs_force"), [("consumer", True), ("pop_consumer", False)])
+def test_making_a_topic_fifo_needs_force_if_that_may_stop_a_consumer(shop, kind, needs_force):
+    async def make_fifo(shop, client):
+        await client.send(shop.topic, b"job")
+        async with getattr(client, kind)(shop.group, shop.topic, from_="first") as consumer:
+            (await anext(consumer)).ack()
+            refusal = pytest.raises(NeedsForce, match=f"push consumers of {shop.group},")
+            with refusal if needs_force else nullcontext():
+                await shop.admin.update_topic(shop.topic, attributes="+message.type=FIFO")
+        await shop.admin.update_topic(shop.topic, attributes="+message.type=FIFO")
+
+    shop.prepare(make_fifo)
 
 
 def test_an_import_has_the_costs_of_the_single_commands(run, shop, tmp_path):

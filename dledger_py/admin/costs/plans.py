@@ -1,10 +1,12 @@
 """Returns the consequences of changing the definitions of topics and consumer groups."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import compress
 
 from dledger_py.admin import retention
 from dledger_py.admin.base import BaseAdmin, new_topic_config, with_settings
+from dledger_py.admin.consumers.subscriptions import connected_consumers, readers_at
 from dledger_py.admin.consumers.unread_queues import unread_at
 from dledger_py.admin.costs import unfinished
 from dledger_py.admin.costs.check import Consequence, Cost, or_unknown
@@ -12,7 +14,9 @@ from dledger_py.admin.definitions.definition_files import GROUP, TOPIC, Settings
 from dledger_py.admin.definitions.definitions import Change, Plan
 from dledger_py.admin.queues import resizing
 from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.admin.wording import listing
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, MESSAGE_TYPE
+from dledger_py.remoting.commands.heartbeats import ConsumeType, MessageModel
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.topic_permissions import PERM_READ, PERM_WRITE
 from dledger_py.remoting.commands.topics import TopicConfig
@@ -89,6 +93,9 @@ async def _of_subject(admin: BaseAdmin, changes: Changes) -> list[Consequence]:
             addresses.setdefault(risk, []).append(address)
     for (change, verb), affected in addresses.items():
         costs += await unfinished.of_work(admin, affected, change, verb, topic=topic)
+    if now_fifo := [at for at, (old, new) in updates.items() if _type(old) != _type(new) == "FIFO"]:
+        change = f"Making {topic} a FIFO topic"
+        costs += await or_unknown(change, _of_push_consumers(admin, change, topic, now_fifo))
     return costs
 
 
@@ -96,7 +103,7 @@ def _topic_risks(topic: str, old: Settings, new: Settings) -> Iterator[tuple[str
     """Yield each part of a change that affects the topic's work, and the verb for its effect."""
     if old["perm"] & PERM_READ and not new["perm"] & PERM_READ:
         yield f"Making {topic} unreadable", "strands"
-    before, after = (item["attributes"].get(MESSAGE_TYPE, "NORMAL") for item in (old, new))
+    before, after = _type(old), _type(new)
     change = f"Changing the type of {topic} from {before} to {after}"
     if before != after and "LITE" in (before, after):
         yield change, "may strand"
@@ -105,6 +112,40 @@ def _topic_risks(topic: str, old: Settings, new: Settings) -> Iterator[tuple[str
     old_minutes, new_minutes = _expiration_minutes(old), _expiration_minutes(new)
     if new_minutes and not 0 < old_minutes <= new_minutes and before == "LITE":
         yield f"Letting the idle lite topics of {topic} expire sooner", "may drop"
+
+
+def _type(settings: Settings) -> str:
+    return str(settings["attributes"].get(MESSAGE_TYPE, "NORMAL"))
+
+
+async def _of_push_consumers(
+    admin: BaseAdmin, change: str, topic: str, addresses: Sequence[str]
+) -> list[Cost]:
+    """Name the groups whose running consumers may refuse a FIFO topic.
+
+    A broker does not know whether a consumer has chosen its order, so it names them all.
+    """
+
+    async def is_affected(group: str) -> bool:
+        consumers = await connected_consumers(admin, addresses[0], group)
+        return (
+            consumers is not None
+            and consumers.consume_type is ConsumeType.CONSUME_PASSIVELY
+            and consumers.message_model is MessageModel.CLUSTERING
+            and topic in consumers.subscription_table
+            and any(client.language == "PYTHON" for client in consumers.connection_set)
+        )
+
+    readers = await readers_at(admin, addresses, topic)
+    if not (groups := list(compress(readers, await map_concurrently(readers, is_affected)))):
+        return []
+    return [
+        Cost(
+            f"{change} stops the running Python push consumers of "
+            f"{listing(groups, unfinished.GROUPS_SHOWN_MAX)}, unless they pass `ordered=True` or "
+            "`ordered=False`."
+        )
+    ]
 
 
 def _expiration_minutes(settings: Settings) -> int:
