@@ -191,7 +191,7 @@ PARTS: Final = (
         "test-dependencies",
         (needs.GCC, needs.NEWEST_PYTHON, needs.POSTGRESQL),
     ),
-    Part("console", 2, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
+    Part("console", 5, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
     Part("monitoring", 5, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
     Part("helm-chart", 10, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),
     Part(

@@ -326,17 +326,25 @@ async def test_a_copy_of_offsets_keeps_the_retries(story):
 async def test_deleting_a_topic_that_a_broadcasting_consumer_has_read_costs_nothing(
     story, is_replayed
 ):
+    async def skips_nothing():
+        return not (await story.preview(END)).skipped
+
+    async def has_no_reader():
+        return not await shop.admin.topic_readers(shop.name)
+
     shop, story.kind, story.options = story.shop, "push", {"broadcast": True}
     addresses = await shop.admin.masters(None, None)
     await story.send("a")
     async with story.consumer() as consumer:
         story.handle(await anext(consumer))
-        if is_replayed:  # This gives the group offsets, which its consumer never moves.
+        if is_replayed:
             await story.reset(OLDEST)
             story.handle(await anext(consumer))
 
+        await wait_until(skips_nothing)  # The broker learns of the progress from the next pull.
         assert [] == await unfinished.of_topic_deletion(shop.admin, addresses, shop.name)
-        assert 0 == (await story.preview(END)).skipped
+
+    await wait_until(has_no_reader)  # The offsets of a replay would keep the topic's messages.
 
 
 async def test_a_broker_without_previews_gets_an_estimate_that_says_so(story):

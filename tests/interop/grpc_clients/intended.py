@@ -13,6 +13,13 @@ DEAD_LETTER_ATTEMPT = Intended(
     "the group that reads a dead letter has all its own attempts; Apache's continues the count",
 )
 
+RETRY_DELAYS = Intended(
+    "Telemetry: .*",
+    r".0.settings.backoff_policy.customized_backoff.next.\d+",
+    r"\d+s|absent",
+    "a retry policy has the same delays for every consumer, so we omit the first two",
+)
+
 INTENDED = (
     DEAD_LETTER_ATTEMPT,
     Intended(
@@ -76,12 +83,7 @@ INTENDED = (
         "2000|64",
         "we send the lite limits to every consumer, as Apache's proxy 5.5.0 does",
     ),
-    Intended(
-        "Telemetry: .*",
-        r".0.settings.backoff_policy.customized_backoff.next.\d+",
-        r"\d+s|absent",
-        "a retry policy has the same delays for every consumer, so we omit the first two",
-    ),
+    RETRY_DELAYS,
     Intended(
         "QueryRoute: no endpoints",
         r".*\.broker.endpoints(.scheme)?",
@@ -98,6 +100,7 @@ INTENDED = (
 """The differences from Apache's proxy 5.3.3."""
 
 LITE_INTENDED = (
+    RETRY_DELAYS,
     DEAD_LETTER_ATTEMPT,
     Intended(
         "(Telemetry|Heartbeat|NotifyClientTermination): LITE_SIMPLE_CONSUMER in a lite group",
