@@ -190,9 +190,8 @@ class _Preview:
         for queue_id, after in sorted(offsets.items()):
             key = group, topic, queue_id
             work, before = QueueWork.of(broker, key), broker.state.offsets.get(*key)
-            if online is not None and (topic, queue_id) in online.pulled:
-                before = online.pulled[topic, queue_id]
-                work = QueueWork(before, work.end)
+            if online and (pulled := broker.client_table.furthest_pulled(*key)) is not None:
+                work, before = QueueWork(pulled, work.end), pulled
             retries.update(offset < after for offset in _retrying(broker, key))
             deferred, unread = await selected.deferred(queue_id, work)
             undelivered = joined((*work.undelivered, *deferred))

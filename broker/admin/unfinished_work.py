@@ -140,13 +140,16 @@ class _Survey:
         consumers.
         """
         broker, lags = self.broker, {}
+        furthest_pulled = broker.client_table.furthest_pulled
         for group in broker.client_table.consumer_groups_of(topic):
             online = broadcasters(broker, group, topic)
             subscriber = broker.state.subscribers.by_pair.get((group, topic))
             is_shared = subscriber is not None and subscriber.since_ms > 0
             if online is not None and not is_shared and not names.is_system_group(group):
                 starts = {
-                    key[1]: offset for key, offset in online.pulled.items() if key[0] == topic
+                    queue_id: offset
+                    for queue_id in broker.state.queues.ends(topic)
+                    if (offset := furthest_pulled(group, topic, queue_id)) is not None
                 }
                 lags[group] = self._stored_from(topic, starts)
         return lags

@@ -654,6 +654,15 @@ class ClientTable:
         if consumer_group is not None:
             consumer_group.pulled[topic, queue_id] = next_offset
 
+    def furthest_pulled(self, group: str, topic: str, queue_id: int) -> int | None:
+        """Return the highest delivery offset that any member has reported for a queue."""
+        online = self._consumers.get(group)
+        offsets = [
+            online.pulled.get((topic, queue_id)) if online else None,
+            *(other.get((group, topic, queue_id)) for other in self.pulled_elsewhere.values()),
+        ]
+        return max((offset for offset in offsets if offset is not None), default=None)
+
     def forget_pulled(self, group: str, topic: str) -> None:
         """Forget a group's delivery offsets in a topic, because its offsets have been reset."""
         if (online := self._consumers.get(group)) is not None:

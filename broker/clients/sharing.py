@@ -242,7 +242,7 @@ class ClientSharing:
         pulls = (
             (group.name, *queue, next_offset)
             for group in self.broker.client_table.consumer_groups()
-            for queue, next_offset in group.delivery_offsets.items()
+            for queue, next_offset in group.pulled.items()
         )
         uncommitted = (
             PulledQueue(group=group, topic=topic, queue_id=queue_id, next_offset=next_offset)

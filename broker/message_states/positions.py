@@ -17,9 +17,9 @@ def pull_offsets(broker: BrokerContext, group_queue: GroupQueue) -> tuple[int, i
     end = broker.state.queues.next_offset(topic, queue_id)
     offset = min(max(broker.state.offsets.get(*group_queue) or 0, first), end)
     online_group = broker.client_table.consumer_group(group)
-    pulled = online_group.delivery_offsets.get((topic, queue_id), 0) if online_group else 0
-    for offsets in broker.client_table.pulled_elsewhere.values():
-        pulled = max(pulled, offsets.get(group_queue, 0))
+    if online_group is not None and not online_group.consumer_subscriptions.clustering():
+        return offset, offset  # Broadcasting puts no message in flight.
+    pulled = broker.client_table.furthest_pulled(*group_queue) or 0
     return offset, min(max(pulled, offset), end)
 
 
