@@ -164,6 +164,8 @@ class SiteHandler:
 def _translated_errors() -> Iterator[None]:
     try:
         yield
+    except errors.NotLeader as error:
+        raise NoLeader(str(error)) from error
     except errors.Refused as error:
         raise Refused(str(error)) from error
     except errors.Indefinite as error:

@@ -66,3 +66,20 @@ async def test_a_switch_is_refused_if_the_standby_members_change_meanwhile(tmp_p
             with pytest.raises(ResponseError, match=r"have changed.*try again"):
                 await sites.admin.switch_site(await sites.status(), "west")
         await sites.admin.switch_site(await sites.status(), "west")
+
+
+async def test_a_switch_follows_a_leadership_that_moves_meanwhile(tmp_path, monkeypatch):
+    ready_members, leaders = switch._ready_members, []
+
+    async def hand_over_once(broker, site, voters):
+        ready = await ready_members(broker, site, voters)
+        leaders.append(leader := broker.config.node)
+        if len(leaders) == 1:
+            await broker.ledger.transfer_leadership("n1" if leader == "n0" else "n0")
+        return ready
+
+    monkeypatch.setattr(switch, "_ready_members", hand_over_once)
+    async with two_sites(tmp_path, 3, 1) as sites:
+        status = await sites.admin.switch_site(await sites.status(), "west")
+
+    assert ("n3", 2) == (status.node, len(leaders))

@@ -37,6 +37,7 @@ from dledger_py.client.errors import (
     ClientError,
     Indefinite,
     Refused,
+    ResponseError,
     Unreachable,
 )
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
@@ -49,6 +50,7 @@ from dledger_py.remoting.commands.sites import (
     SiteStatus,
     SwitchSite,
 )
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.retries import Retries
 from dledger_py.terms import epoch_of, promotion_term
@@ -62,6 +64,9 @@ MOVE_TIMEOUT_S: Final = 30.0
 """How long a broker may take to switch or promote, and how long the new leader may then take."""
 
 POLL_INTERVAL_S: Final = 0.1
+
+LEADER_CHANGES_MAX: Final = 3  # A switch follows the leadership this often.
+ELECTION_PAUSE_S: Final = 0.5  # This is longer than a handover takes.
 
 
 @frozen
@@ -96,6 +101,23 @@ class SiteAdmin(MemberAdmin):
         Nothing changes if the site is already active. **Raises** ResponseError if it is not ready,
         and Refused if its stable address does not work.
         """
+
+        async def switch_at_new_leader() -> SiteStatus:
+            (current,) = await self.site_status(broker_name=group.broker_name)
+            return await self._switch_once(current, site)
+
+        retries = Retries(
+            ResponseError,
+            when=lambda error: error.code == ResponseCode.SERVICE_NOT_AVAILABLE,
+            retries_max=LEADER_CHANGES_MAX,
+            pause_s=ELECTION_PAUSE_S,
+        )
+        try:
+            return await self._switch_once(group, site)
+        except ResponseError as error:
+            return await retries.run_after(error, switch_at_new_leader)
+
+    async def _switch_once(self, group: GroupSites, site: str) -> SiteStatus:
         if group.actual_site:
             raise Refused(describe_misnamed(group.actual_site))
         if group.responding_at(site)[0].state != "active" and group.leader is None:

@@ -10,7 +10,7 @@ import trio
 from attrs import frozen
 
 from dledger_py.ledger.consensus.driver import Driver
-from dledger_py.ledger.errors import ChangeRefused
+from dledger_py.ledger.errors import ChangeRefused, NotLeader
 from dledger_py.ledger.membership import sites
 from dledger_py.ledger.membership.member_info import Fork
 from dledger_py.ledger.membership.members import Members
@@ -19,7 +19,7 @@ from dledger_py.raft import promotion
 from dledger_py.raft.membership import encode
 from dledger_py.raft.promotion import LogSummary
 from dledger_py.raft.raft import Raft
-from dledger_py.raft.types import Fence, NodeId, Switch, TakeOver, TermLearned
+from dledger_py.raft.types import Fence, NodeId, RoleName, Switch, TakeOver, TermLearned
 from dledger_py.storage import Log
 from dledger_py.terms import EPOCH_MAX, epoch_of, is_promoted_in
 
@@ -104,9 +104,14 @@ class SiteControl:
             await trio.sleep(POLL_INTERVAL_S)
 
     async def wait_replicated(self, voters: tuple[str, ...]) -> None:
-        """Wait until a majority of `voters` have this leader's current log."""
+        """Wait until a majority of `voters` have this leader's current log.
+
+        **Raises** NotLeader if this member loses its leadership meanwhile.
+        """
         index = self._core.log.last_index
         while True:
+            if self._core.role.name is not RoleName.LEADER:
+                raise NotLeader(self._core.leader)
             matches = {str(peer.peer): peer.match for peer in self._core.statistics().peers}
             current = [name for name in voters if matches.get(name, 0) >= index]
             if 2 * len(current) > len(voters):
