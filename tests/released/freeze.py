@@ -37,7 +37,7 @@ def main(commit="HEAD"):
         run("git", "archive", "--output", folder / "source.tar.gz", "--prefix=source/", commit)
         run(sys.executable, "-m", "venv", folder / "venv")
         python = folder / "venv/bin/python"
-        run(python, "-m", "pip", "install", f"{folder}/source.tar.gz[test]")
+        run(python, "-m", "pip", "install", f"{folder}/source.tar.gz[test,sqlalchemy]")
         (folder / "tests").symlink_to(HERE.parent)
         described = run(python, "-m", "tests.released.surface", cwd=folder)
         run(python, "-m", "tests.released.make_data", data.name, cwd=folder)
