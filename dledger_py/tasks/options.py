@@ -8,7 +8,7 @@ from attrs import evolve, frozen
 from dledger_py.client.arguments import checked_integer
 from dledger_py.tasks.messages import DELAY_MAX, check_key, check_run_after
 from dledger_py.tasks.stores import PRIORITIES
-from dledger_py.values.durations import check_not_timestamp
+from dledger_py.values.unix_times import check_not_timestamp
 from dledger_py.worker.options import checked_seconds
 
 type Duration = float | str | timedelta

@@ -35,9 +35,6 @@ _DECIMALS: Final[dict[int, Decimals]] = {1: "never", 1000: "usual"}
 
 _PART: Final = re.compile(rf"({NUMBER}) ?([A-Za-z]+)(?:,? (?:and )?)?")
 
-TIMESTAMP_S_MIN: Final = 1_000_000_000
-"""A number of seconds from here on is a Unix time since 2001, rather than 31 years or more."""
-
 
 def parse_duration_s(value: str | float, *, unit: Unit | None = "s") -> float:
     """Return a duration in seconds. It may be negative or, for `inf`, infinite.
@@ -121,12 +118,3 @@ def _part_ms(number: str, unit: str, text: str) -> Fraction:
         raise ValueError(f"{text!r} is ambiguous, because months differ in length; use days")
     unit_ms = _UNIT_MS[unit.lower()]
     return read_number(number, text, _DECIMALS.get(unit_ms, "possible")) * unit_ms
-
-
-def check_not_timestamp(name: str, seconds: float) -> None:
-    """**Raises** ValueError if the duration in an argument is obviously a Unix time."""
-    if seconds >= TIMESTAMP_S_MIN:
-        raise ValueError(
-            f"{name}={seconds} looks like a timestamp, but a number is a duration in seconds; pass "
-            "datetime.fromtimestamp(seconds, UTC), or a timedelta"
-        )

@@ -9,7 +9,7 @@ from dledger_py.client.messages import as_keys, not_a_string
 from dledger_py.remoting.commands.lite_names import lite_name_error
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.properties import LITE_TOPIC, PRIORITY
-from dledger_py.values.durations import check_not_timestamp
+from dledger_py.values.unix_times import check_not_timestamp
 
 PRIORITY_MAX: Final = 2**31 - 1
 """The largest priority that clients in other languages can read."""
