@@ -57,7 +57,9 @@ def search(*options: object, hash_seed: str = "0") -> str:
 
 
 def test_a_generated_story_keeps_all_rules() -> None:
-    assert "0 of 2 stories failed" in search("--seed", 88, "--runs", 2)
+    result = run(draw_story(89))  # An odd seed also has faults of networks and machines.
+
+    assert not result.violation, "\n".join(result.lines)
 
 
 @pytest.mark.parametrize("path", sorted(FIXED_FAULTS.iterdir()), ids=lambda path: path.stem)
