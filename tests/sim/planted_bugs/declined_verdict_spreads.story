@@ -1,4 +1,4 @@
-1 Layout
+5 Layout
 # The verdicts must arrive while the deletion is being written, so the story tries three times.
 0 Dledger line='admin updateTopic -t Mail'
 0.5 Consume name=c topics=Mail
