@@ -15,6 +15,7 @@ from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
+from dledger_py.remoting.commands.sites import AnnouncePromotion
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame, Framer
 from tests.broker.running_brokers import brokers, dial, send
@@ -55,12 +56,13 @@ async def test_requests_with_random_field_values_get_a_response(
     async with brokers(tmp_path, size) as group:
         await group.start()
         target = [await group.wait_leader(), *await group.wait_followers()][-1]
-        codes = sorted(target.broker.context.routes.by_code)
+        # A valid announcement of a promotion stops the member for good, so those come last.
+        codes = sorted(target.broker.context.routes.by_code.keys() - {AnnouncePromotion.code})
         with structlog.testing.capture_logs() as logged:
             async with dial(target) as client:
-                for _ in range(ROUNDS):
+                for round_codes in [*[codes] * ROUNDS, [AnnouncePromotion.code] * ROUNDS]:
                     await _prepare(client)
-                    for code in codes:
+                    for code in round_codes:
                         wire, body = random_fields(rng, code), random_body(rng, code)
                         frame = await response_to(client, code, wire, body)
                         codes_seen[code].add(frame.code)
