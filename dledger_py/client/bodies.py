@@ -6,6 +6,7 @@ Pydantic models are recognised by their methods, so this module never imports py
 from collections.abc import Callable
 from enum import Enum
 from functools import lru_cache
+from json import JSONEncoder
 from typing import Any, Final
 
 import msgspec
@@ -41,7 +42,8 @@ def encode_body(body: bytes | str | None, json: object = NO_JSON) -> bytes:
     """Return the bytes of a message that was given either *body* or *json*.
 
     **Raises** TypeError if it has neither or both, or if a value has an unsupported type. Raises
-    ValueError if the result is too large, or if text contains a lone surrogate.
+    ValueError if the result is too large, if text contains a lone surrogate, or if a number is NaN
+    or infinite.
     """
     if json is not NO_JSON:
         if body is not None:
@@ -108,7 +110,28 @@ def _has_secret(value: object) -> bool:
     return hasattr(value, "get_secret_value")
 
 
-_encode_json: Final = msgspec.json.Encoder(enc_hook=_encode_model).encode
+def _fields_of_model(value: Any) -> object:
+    """Return a model's fields, unless its settings say how to write NaN and infinity."""
+    is_model = hasattr(value, "model_dump")
+    return value.model_dump() if is_model and "ser_json_inf_nan" not in value.model_config else None
+
+
+_ENCODER: Final = msgspec.json.Encoder(enc_hook=_encode_model)
+_STRICT_ENCODER: Final = JSONEncoder(allow_nan=False, skipkeys=True, check_circular=False)
+
+
+def _encode_json(value: object) -> bytes:
+    body = _ENCODER.encode(value)
+    if b"null" in body:  # msgspec and pydantic also write this for NaN and infinity.
+        plain_value = msgspec.to_builtins(value, enc_hook=_fields_of_model)
+        try:
+            _STRICT_ENCODER.encode(plain_value)
+        except ValueError:
+            raise ValueError(
+                "json= cannot encode NaN or infinity, because JSON has no such numbers; replace "
+                "them with None or with text"
+            ) from None
+    return body
 
 
 def decode_json(body: bytes, kind: Any) -> Any:

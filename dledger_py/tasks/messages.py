@@ -41,7 +41,7 @@ class TaskMessage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     def encode(self) -> bytes:
         """**Raises** ValueError if the message is too large."""
-        return encode_body(None, json=self)
+        return encode_body(msgspec.json.encode(self))
 
     def check_size(self) -> None:
         """Raise ValueError unless the message can be sent, even after its row has added to it."""

@@ -165,7 +165,7 @@ class _BulkSend:
         if len(sends) == 1:
             return [await client.send(topic, first.encode(), **_options(sends[0], self.priorities))]
         outgoing = [
-            Outgoing(json=send.message, tag=send.message.task, keys=(send.message.id,))
+            Outgoing(body=send.message.encode(), tag=send.message.task, keys=(send.message.id,))
             for send in sends
         ]
         level = first.priority - self.priorities.start

@@ -51,6 +51,8 @@ def test_an_object_is_sent_as_json_and_read_as_its_type(kind):
         ((None,), TypeError, "has no body"),
         ((b"", None), TypeError, "both a body and json="),
         ((None, {"a": object()}), TypeError, "cannot encode a value of type object"),
+        ((None, float("nan")), ValueError, "cannot encode NaN or infinity"),
+        ((None, {"a": [None, {float("-inf")}]}), ValueError, "cannot encode NaN or infinity"),
         (("a\ud800",), ValueError, "lone surrogate U.D800 at index 1"),
         (("é" * (BODY_BYTES_MAX // 2 + 1),), ValueError, "exceeds the limit"),
     ],

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 from datetime import date
+from ipaddress import IPv4Address
+from math import inf, nan
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr, field_serializer
@@ -40,6 +42,23 @@ def test_a_secret_is_not_sent_as_its_mask():
         encode_body(None, [Reset(tokens=["abc"])])
     assert b'{"tokens":["abc"],"note":""}' == encode_body(None, Revealed(tokens=["abc"]))
     assert b'{"tokens":[],"note":"**********"}' == encode_body(None, Reset(note=10 * "*"))
+
+
+def test_nan_and_infinity_are_refused_unless_the_model_says_how_to_write_them():
+    class Reading(BaseModel):
+        value: float | None = None
+        extra: dict = {}
+
+    class Lenient(Reading, ser_json_inf_nan="null"):
+        pass
+
+    for reading in (Reading(value=nan), Reading(extra={"peak": inf})):
+        with pytest.raises(ValueError, match="cannot encode NaN or infinity"):
+            encode_body(None, Shipment([reading]))
+    assert b'{"value":null,"extra":{}}' == encode_body(None, Lenient(value=nan))
+    # Only pydantic can encode these keys and values.
+    unusual = Reading(extra={(1, 2): IPv4Address(1), IPv4Address(2): b"x"})
+    assert unusual.model_dump_json().encode() == encode_body(None, unusual)
 
 
 @pytest.mark.parametrize(
