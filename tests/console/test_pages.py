@@ -37,7 +37,7 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
         assert "application/octet-stream" == download.headers["Content-Type"]
 
 
-async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
+async def test_a_dead_letter_can_be_traced_and_resent_to_its_group(changes):
     async with (
         open_orders(one_group=True) as (visitor, admin),
         connect(admin.name_servers, timeout_s=30) as client,
@@ -51,7 +51,9 @@ async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
 
         page = await visitor.submit(f"/group/resend?{letters}&first={first}&count=2")
 
-        assert f"Stopped at offset {first + 1}, after resending 1 dead letter" in page.text
+        progress = f"Stopped at offset {first + 1}, after resending 1 dead letter"
+        assert progress in page.text
+        assert progress in changes[-1]["reason"]
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
