@@ -53,6 +53,7 @@ async def store(folder, *, kill):
         admin = cluster.admin()
         await admin.create_user("root", SECRETS[0], super_user=True)
         async with client_of(cluster, **TRANSACTIONAL) as mq:
+            await _store_released_lite_messages(mq, admin)
             await _store_archive(mq, admin)
             await _store_expired_transactions(mq, admin)
             await _store_readers(mq, cluster)
@@ -78,7 +79,16 @@ def check_state(state):
     """Check what only a full disk or a deployment would show."""
     assert {"Events"} == state.unread_topics.broadcast
     assert {0: 1} == state.unread_topics.released["Left"]
+    assert [("ClosedRooms", 1)] == state.lite_topics.released_rows()
     assert {SQL_PREFIX + text for text in FILTERS} <= state.group_tags.of("sql", "Amounts").keys()
+
+
+async def _store_released_lite_messages(mq, admin):
+    """Store a lite message whose parent has lost its last lite group."""
+    await admin.update_topic("ClosedRooms", lite=True, queues=1)
+    await groups.update(admin, "closed", {}, attributes="+lite.bind.topic=ClosedRooms")
+    await mq.send("ClosedRooms", b"carol 0", lite_topic="carol")
+    await admin.delete_consumer_group("closed", force=True)
 
 
 async def _store_archive(mq, admin):
