@@ -38,6 +38,7 @@ _ABSENT_FROM_APACHE: Final = (
     "release 4 resets only through the consumers",
 )
 _NOT_AWKWARD: Final = ("not on an awkward cluster",)
+_IMPOSSIBLE_IN_SQLITE: Final = ("in SQLite, an open transaction stops all jobs",)
 
 
 def draw_seed() -> int:
@@ -182,6 +183,7 @@ PARTS: Final = (
         SHARED,
         "test-tasks PYTEST_OPTIONS=--exhaustive",
         (needs.TASKS, needs.POSTGRESQL),
+        _IMPOSSIBLE_IN_SQLITE,
     ),
     Part("celery", 30, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), CELERY_SKIPS),
     Part(

@@ -156,9 +156,9 @@ def test_a_result_has_the_status_the_errors_and_the_value(shop):
             default_task_backend.get_result(unknown)
 
 
+@on_one_database  # In SQLite, a failed statement does not end the transaction.
 def test_a_commit_that_rolls_back_sends_no_message(shop):
-    if (connection := connections[shop.alias]).vendor != "postgresql":
-        pytest.skip("a failed statement does not end the transaction")
+    connection = connections[shop.alias]
     with transaction.atomic(shop.alias), suppress(DataError), connection.cursor() as cursor:
         shop.task("record").enqueue("rolled back")
         cursor.execute("SELECT 1 / 0")

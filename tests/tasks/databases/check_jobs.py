@@ -216,7 +216,7 @@ def test_a_retried_job_waits_for_a_later_job_with_its_key(shop):
 
 def test_a_unique_job_that_is_waiting_starts_only_after_the_edit_has_committed(shop):
     if shop.direct.name == "sqlite":
-        pytest.skip("an open transaction stops all jobs")
+        pytest.skip("in SQLite, an open transaction stops all jobs")
     shop.sql("CREATE TABLE document AS SELECT 0 AS version")
     seen, query = [], "SELECT version FROM document"
     shop.function = lambda value: value == "index" and seen.extend(shop.sql(query))
