@@ -32,14 +32,15 @@ def create_app(broker=None):
 app = create_app()
 
 if beat_runs := os.environ.get("BEAT_RUNS"):
-    an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
+    # Celery 5.5 skips the rest of a last run's hour if that was yesterday. One hour is too little.
+    last_run = datetime.now(UTC) - timedelta(hours=2)
     app.conf.beat_schedule = {
         "interval": {"task": "record", "schedule": 0.2, "args": (beat_runs, "interval")},
         "crontab": {
             "task": "record",
-            "schedule": crontab(minute=(an_hour_ago.minute + 30) % 60),
+            "schedule": crontab(minute=(last_run.minute + 30) % 60),
             "args": (beat_runs, "crontab"),
-            "last_run_at": an_hour_ago,
+            "last_run_at": last_run,
             "options": {"expires": 600},
         },
     }
