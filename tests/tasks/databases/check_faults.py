@@ -238,7 +238,7 @@ BAD_ROWS = {
     "locked": locked,
     "unwritable": unwritable,
     "unreadable": damaged("enqueued_at", "20000-01-01", "2020-01-01"),
-    "arguments": damaged("arguments", "{", '[["bad"], {}]'),
+    "arguments": damaged("arguments", "{", '[[], {"value": "bad"}]'),
     "workers": damaged("worker_ids", "7", "[]"),
 }
 
