@@ -263,7 +263,10 @@ class SendBackHandler:
         with the number of retries.
         """
         property_map, reason = failed_properties(record), request.reason or ""
-        property_map[props.LAST_ERROR] = props.clean_reason(reason, props.LAST_ERROR_BYTES_MAX)
+        if request.is_release:  # The encoder increments the count again.
+            record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)
+        else:
+            property_map[props.LAST_ERROR] = props.clean_reason(reason, props.LAST_ERROR_BYTES_MAX)
         level, levels_ms = request.delay_level, self.broker.config.delay_levels_ms
         delay_ms = None if level else policy_delay_ms(group, record.reconsume_times + 1)
         if delay_ms is None:

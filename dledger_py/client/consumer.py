@@ -346,7 +346,12 @@ class Consumer:
         async def return_one(message: Message) -> None:
             try:
                 await send_back(
-                    self._services, message, self.group, SHORTEST_DELAY_LEVEL, UNLIMITED_RETRIES
+                    self._services,
+                    message,
+                    self.group,
+                    SHORTEST_DELAY_LEVEL,
+                    UNLIMITED_RETRIES,
+                    failed=False,
                 )
             except ClientError as error:
                 logger.debug(

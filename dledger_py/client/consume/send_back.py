@@ -11,6 +11,7 @@ Source: DefaultMQPushConsumerImpl.sendMessageBack, SendMessageProcessor.handleRe
 from typing import Final
 
 import anyio
+from attrs import evolve
 
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
@@ -60,13 +61,19 @@ async def send_back(
     level: int,
     times_max: int | None,
     reason: str | None = None,
+    *,
+    failed: bool = True,
 ) -> None:
     """Return *message*. A *level* of 0 lets the broker choose, and -1 makes a dead letter.
+
+    Only Apache's brokers count an attempt for a message that has not *failed*.
 
     **Raises** ClientError if no broker accepted the message.
     """
     requester = services.requester
     request = send_back_request(requester, message, group, level, times_max, reason)
+    if not failed:
+        request = evolve(request, is_release=True)
     if not message.sys_flag & INNER_BATCH:
         try:
             await requester.request(message.queue, request, SEND_BACK_TIMEOUT_S)
@@ -114,7 +121,7 @@ async def _send_copy(services: Services, message: Message, request: SendBack) ->
     if not route.write_queues:
         raise NoRoute(topic, "the topic has no writable queues")
     queue = min(route.write_queues, key=lambda queue: queue.broker != message.queue.broker)
-    times, level = message.reconsume_times + 1, request.delay_level
+    times, level = message.reconsume_times + (not request.is_release), request.delay_level
     times_max = request.max_reconsume_times
     if times_max is None:
         times_max = DEFAULT_RETRIES_MAX

@@ -34,3 +34,5 @@ class SendBack(Request[None]):
     """This extension is stored in the property `DEAD_LETTER_TRACEBACK` of a dead letter."""
     request_id: int | None = None
     """This extension is the same in each repetition of a request, so that one copy is stored."""
+    is_release: bool | None = None
+    """With this extension, the message has not failed, so its retry counts no attempt."""

@@ -188,3 +188,21 @@ async def test_a_consumer_follows_the_route_although_nothing_else_changes() -> N
             cluster.names.route("t", cluster.broker, queues=4)
             with anyio.fail_after(assignment.REBALANCE_INTERVAL_S / 2):
                 await wait_until(lambda: len(messages.queues) == 4)
+
+
+async def test_a_message_that_a_closing_consumer_leaves_unfinished_loses_no_attempt(rocketmq):
+    with anyio.fail_after(30):
+        async with connect(rocketmq.address) as mq:
+            await mq.send_batch("t", [b"unfinished", b"acknowledged"])
+            async with mq.consumer("g", "t", from_="first") as messages:
+                unfinished = await anext(messages)
+                (await anext(messages)).ack()
+            await rocketmq.clock.advance(seconds=2)
+            async with mq.consumer("g", "t") as messages:
+                again = await anext(messages)
+
+    assert (unfinished.body, "%RETRY%g", 1) == (
+        again.body,
+        again.queue.topic,
+        again.delivery_attempt,
+    )
