@@ -13,6 +13,7 @@ from attrs import define, field, frozen
 from bench.peers.maven import fetch_jars
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
+from dledger_py.runtime import system
 from toolchain.children import Children, open_children, wait_until
 
 VERSIONS = tuple(os.environ.get("APACHE_VERSIONS", "4.9.7 5.3.3 5.5.0").split())
@@ -173,7 +174,7 @@ class Apache:
     async def stop(self, broker: Broker) -> None:
         """Stop a broker gracefully, and wait until it has exited."""
         pid = self.pid(broker)
-        pidfd = os.pidfd_open(pid)
+        pidfd = system.open_pidfd(pid)
         try:
             os.kill(pid, signal.SIGTERM)
             with trio.fail_after(START_TIMEOUT_S):
