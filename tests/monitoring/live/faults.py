@@ -230,10 +230,12 @@ class Faults:
         admin = self.cluster.admin()
         for _ in range(3):
             await self.mq.send("Letters", random.randbytes(SEGMENT_BYTES // 2))
-        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster", force=True)
+        changes = {"retentionBytes": "1", "keepUnfinished": "false"}
+        await settings.update(admin, changes, cluster="DefaultCluster", force=True)
         await self.prometheus.fires("MessagesExpiredUnread", consumer_group="post", topic="Letters")
         await self._wait_event("retention.deleted_unread", "post")
-        await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
+        changes = {"retentionBytes": "0", "keepUnfinished": ""}
+        await settings.update(admin, changes, cluster="DefaultCluster")
         await groups.delete(admin, "post", clean=True, cluster="DefaultCluster", force=True)
 
     async def archive_failing(self) -> None:
