@@ -63,8 +63,8 @@ def test_without_a_commit():
 @pytest.mark.parametrize("round", range(2))
 def test_with_a_busy_worker(rocketmq, rocketmq_worker, settings, round):
     settings.DLEDGER = {"NAME_SERVERS": rocketmq.address}
+    results = [remind.enqueue(number) for number in range(30)]
     with rocketmq_worker(prepare_worker(app)) as worker:
-        results = [remind.enqueue(number) for number in range(30)]
         worker.wait_idle()
     assert {"SUCCESSFUL"} == {remind.get_result(result.id).status for result in results}
 
@@ -72,6 +72,18 @@ def test_with_a_busy_worker(rocketmq, rocketmq_worker, settings, round):
 def test_without_a_worker(rocketmq, settings):
     settings.DLEDGER = {"NAME_SERVERS": rocketmq.address}
     remind.enqueue(1)
+"""
+CONCURRENT_TEST = """
+@pytest.mark.django_db(transaction=True)
+def test_enqueuing_while_the_worker_runs(rocketmq, rocketmq_worker, settings):
+    settings.DLEDGER = {"NAME_SERVERS": rocketmq.address}
+    with rocketmq_worker(prepare_worker(app)) as worker:
+        results = [remind.enqueue(number) for number in range(30)]
+        worker.wait_idle()
+    assert {"SUCCESSFUL"} == {remind.get_result(result.id).status for result in results}
+"""
+TEST_DATABASE_IN_A_FILE = """
+DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}
 """
 FAILING_CHECK = """
 from django.core import checks
@@ -183,18 +195,23 @@ def test_the_manual_quotes_the_example_accurately():
         assert code.strip() in (FOLDER / name.removeprefix("# ")).read_text()
 
 
-@pytest.mark.parametrize("database", ["in-memory SQLite", "PostgreSQL"])
+@pytest.mark.parametrize("database", ["in-memory SQLite", "SQLite in a file", "PostgreSQL"])
 def test_the_manual_s_test_passes(example, database, request):
     if database == "PostgreSQL":
         example.append("mysite/settings.py", request.getfixturevalue("postgres_settings"))
+    elif database == "SQLite in a file":
+        example.append("mysite/settings.py", TEST_DATABASE_IN_A_FILE)
     (recipe,) = (
         code
         for code in read("docs/guide/applications/django.md").blocks("python")
         if "def test_" in code
     )
-    example.append("test_recipe.py", recipe + MORE_TESTS)
+    is_in_memory = database == "in-memory SQLite"
+    example.append(
+        "test_recipe.py", recipe + MORE_TESTS + ("" if is_in_memory else CONCURRENT_TEST)
+    )
     command = [sys.executable, "-m", "pytest", "test_recipe.py"]
     options = {"cwd": example.folder, "env": os.environ | example.variables}
     result = subprocess.run(command, capture_output=True, text=True, **options)
     # A test database that cannot be dropped causes only a warning.
-    assert re.search(r"= 5 passed in ", result.stdout), result.stdout
+    assert f"= {5 if is_in_memory else 6} passed in " in result.stdout, result.stdout
