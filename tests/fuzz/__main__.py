@@ -33,7 +33,11 @@ MEMORY_MAX_MB = 1024
 INPUT_BYTES_MAX = 16 << 10
 """The input size limit. It exceeds the C code's stack buffers and the longest filter expression."""
 
-COMPILER_OPTIONS = "-fsanitize=address,undefined,fuzzer-no-link -fno-sanitize-recover=all -O1 -g"
+COMPILER_OPTIONS = (
+    "-fsanitize=address,undefined,fuzzer-no-link -fno-sanitize=function -fno-sanitize-recover=all "
+    "-O1 -g"
+)
+"""The runtime that Atheris brings has no handler for the check of function types."""
 
 
 def main() -> int:
