@@ -1,8 +1,10 @@
 """The users known to a name server. Brokers register their users as they do their topics.
 
-For each broker group, the name server uses the newest user table from a connected member. A group's
-users are therefore removed when all its members have disconnected. However, if no brokers are
-connected at all, the last known users are kept until a broker registers.
+Whenever a member registers, the name server uses the newest user table from the connected members
+of its broker group. A disconnection never brings back an older table, because the only member that
+is left may be frozen and know a revoked secret. A group's users are removed when all its members
+have disconnected. However, if no brokers are connected at all, the last known users are kept until
+a broker registers.
 """
 
 from collections.abc import Sequence
@@ -52,18 +54,27 @@ class RegisteredUsers:
         is_new = connection.id not in self._by_connection
         accounts = Accounts(users, request.cluster_name, self._keys)
         self._by_connection[connection.id] = _Registration(request, accounts)
-        self._choose_newest()
+        members = (
+            entry
+            for entry in reversed(self._by_connection.values())
+            if entry.request.broker_name == request.broker_name
+        )
+        newest = max(members, key=lambda entry: entry.request.version)
+        self._by_group[request.broker_name] = newest.accounts
+        self._drop_disconnected_groups()
         if is_new:
             connection.on_close(partial(self._forget, connection.id))
 
     def _forget(self, connection_id: int) -> None:
         del self._by_connection[connection_id]
         if self._by_connection:
-            self._choose_newest()
+            self._drop_disconnected_groups()
 
-    def _choose_newest(self) -> None:
-        oldest_first = sorted(self._by_connection.values(), key=lambda entry: entry.request.version)
-        self._by_group = {entry.request.broker_name: entry.accounts for entry in oldest_first}
+    def _drop_disconnected_groups(self) -> None:
+        connected = {entry.request.broker_name for entry in self._by_connection.values()}
+        self._by_group = {
+            name: users for name, users in self._by_group.items() if name in connected
+        }
 
 
 @define(eq=False)

@@ -83,10 +83,10 @@ def test_a_name_server_waits_for_users_if_only_a_new_group_has_registered():
 
 def test_a_name_server_knows_the_newest_users_of_each_connected_group():
     keys = ClusterKeys((b"k" * 32,))
-    registered = RegisteredUsers(keys)
+    registered, connections = RegisteredUsers(keys), {}
 
     def register(name, group, version):
-        users, connection = Users(), Connection(version)
+        users, connection = Users(), connections.setdefault(name, Connection(version))
         users.put(User(name=name, encrypted_secret=keys.encrypt(name, "secret")))
         request = RegisterUsers(cluster_name="c", broker_name=group, version=version)
         registered.register(connection, request, users)
@@ -97,6 +97,11 @@ def test_a_name_server_knows_the_newest_users_of_each_connected_group():
 
     new, old, other = register("new", "a", 9), register("old", "a", 8), register("other", "b", 1)
     assert ["new", "other"] == known()
-    for connection in (other, old, new):
+    new.close()
+    register("other", "b", 1)
+    assert ["new", "other"] == known()  # The member that is left may be frozen.
+    register("old", "a", 8)
+    assert ["old", "other"] == known()  # Its site may have been promoted.
+    for connection in (other, old):
         connection.close()
-        assert ["new"] == known()
+        assert ["old"] == known()
