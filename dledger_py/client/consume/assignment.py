@@ -461,17 +461,17 @@ class QueueAssignment:
 
     def _revoke(self, queues: Sequence[Queue]) -> None:
         for reader in [self._readers.pop(queue) for queue in queues]:
-            if self._options.broadcast:
-                reader.stop()
-                self._start_offsets[reader.queue] = reader.position
-                continue
             reader.retire()
             self._retiring_readers[reader.queue] = reader
             name = f"{self.group} gives up {reader.queue}"
             self._tasks.start_soon(self._retire, reader, name=name)
 
     async def _retire(self, reader: QueueReader) -> None:
-        if self._locks is not None:
+        if self._options.broadcast:  # The queue has left the route, and may return.
+            await self._consumer._wait_completed(reader)
+            reader.stop()
+            self._start_offsets[reader.queue] = reader.position
+        elif self._locks is not None:
             await self._consumer._wait_completed(reader)
             reader.stop()
             await self._commit_one(reader)
