@@ -125,7 +125,8 @@ class PeerReceiver:
                     topic=topic_from_wire(plan.config),
                     since_ms=plan.since_ms and max(0, plan.since_ms + clock_offset_ms),
                     is_automatic=plan.is_automatic,
-                    peers=plan.peers,
+                    # This keeps the sender in the queue list until its report has been recorded.
+                    peers=(*plan.peers, request.broker_name),
                 )
                 await broker.proposer.commit(placement)
         planned = [plan.config.topic_name for plan in report.planned]

@@ -4,7 +4,10 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from dledger_py.broker.errors import NoLeader
+from dledger_py.broker.peers import receiver, reporter
 from dledger_py.broker.peers.receiver import PeerReceiver
+from dledger_py.broker.state.commands.peers import RecordPeerTopics
 from dledger_py.cli.main import cli
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.produce import topic_creation
@@ -100,6 +103,25 @@ async def test_first_sends_that_reach_different_groups_give_one_complete_list(tm
 
         assert {A: 4, B: 4, C: 4} == cluster.queue_list("orders")
         await wait_until(lambda: [A, B, C] == cluster.writable("orders"))
+
+
+async def test_a_group_lists_the_sender_of_a_plan_before_it_records_its_report(
+    tmp_path, monkeypatch
+):
+    def record_all_but_orders(**fields):
+        if "orders" in dict(fields["topics"]):
+            raise NoLeader("the report was interrupted")
+        return RecordPeerTopics(**fields)
+
+    async with open_cluster(tmp_path) as cluster:
+        monkeypatch.setattr(receiver, "RecordPeerTopics", record_all_but_orders)
+        monkeypatch.setattr(reporter, "PROPAGATION_TIMEOUT_S", 0.01)
+        async with dial(await cluster.groups[B].wait_leader()) as connection:
+            await send(connection, "orders", b"x")
+        await wait_until(lambda: A in cluster.writable("orders"))
+        await cluster.stop(B)
+
+        assert {A: 4, B: 4} == cluster.queue_list("orders")
 
 
 async def test_a_chosen_queue_of_a_new_topic_is_one_queue(tmp_path):
