@@ -201,7 +201,9 @@ def topic_taken_back_by_pop_consumers(case: Case) -> object:
     pushes = [consumer for consumer in case.delivery.consumers if consumer.kind.pulls]
     pops = [consumer for consumer in case.delivery.consumers if not consumer.kind.pulls]
     # The late commit of an earlier message can also make the pops read this one again.
-    runs = case.delivery.runs if case.rule is Rule.REDELIVERY else case.history.runs
+    runs = case.history.runs
+    if case.rule is Rule.REDELIVERY:
+        runs = [run for run in runs if run.place.queue == case.runs[1].place.queue]
     commits = [run.confirmed_s for run in runs if run.consumer in pushes]
     commits = [at_s for at_s in commits if at_s > case.message.began_s]
     return commits and any(
