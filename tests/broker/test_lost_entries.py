@@ -9,6 +9,7 @@ from dledger_py.backup.backup import back_up
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.errors import FellBehind
+from dledger_py.ledger.persistence.losses import record_lost_log
 from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -74,6 +75,15 @@ def rescue(folder, name):
     shutil.rmtree(folder / name)
     shutil.copytree(folder / f"{name}-copy", folder / name)
     rescue_member(RealFiles(), f"{folder}/{name}", Random(1).getrandbits)
+
+
+async def test_a_group_that_a_restore_has_left_out_reuses_no_offset(tmp_path):
+    record_lost_log(RealFiles(), f"{tmp_path}/n0")
+    async with brokers(tmp_path, 1) as group:
+        leader = await start(group)
+        await send_all(leader, range(5))
+
+        assert list(range(5)) == (await read_from(leader, 3))[0]
 
 
 @pytest.mark.parametrize("go_back", [restore, rescue, lose_power])

@@ -261,6 +261,20 @@ def test_settings_that_lack_a_stored_group_make_no_backup(dledger, machine, tmp_
     assert 0 == dledger(*arguments, "--without=broker-c").code
 
 
+@pytest.mark.parametrize("name, folder", [("broker-a", "new"), ("broker-c", "new/broker-c")])
+def test_a_restore_records_the_loss_of_a_group_that_it_leaves_out(
+    dledger, machine, tmp_path, name, folder
+):
+    root = str(tmp_path / "backup")
+    assert 0 == dledger("machine", "backup", machine("old", "n0", GROUPS), root).code
+
+    for _ in range(2):  # The command may be repeated.
+        restored = dledger("machine", "restore", machine("new", "n0"), root, f"--without={name}")
+        assert 0 == restored.code
+
+    assert [tmp_path / folder / "flush-state"] == list((tmp_path / "new").rglob("flush-state"))
+
+
 def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, machine, tmp_path):
     machine("data", "n0", GROUPS)
     data, to = tmp_path / "data", str(tmp_path / "backup")

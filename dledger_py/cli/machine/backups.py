@@ -263,8 +263,20 @@ def restore_members(
     finally:
         if len(documents) < len(prepared):
             hint("the restore is incomplete; repeat it before you start the broker")
+    _record_lost_logs(_groups(machine, without))
     if as_json:
         print_json({"groups": documents})
+
+
+def _record_lost_logs(left_out: Sequence[BrokerConfig]) -> None:
+    """Keep the groups that start empty from reusing offsets at which consumers may still be."""
+    from dledger_py.ledger.persistence.losses import record_lost_log
+    from dledger_py.storage.files import RealFiles
+
+    for group in left_out:
+        with backups.reported_errors(str(group.data_dir)):
+            if not _commit_index(group.data_dir):
+                record_lost_log(RealFiles(), str(group.data_dir))
 
 
 def group_count_of(root: Path, first_name: str, without: Collection[str]) -> int:

@@ -6,7 +6,8 @@ it has caught up with a leader. A leader that needed such a vote starts its term
 `machine.LOSS_COMMAND`. Restore and rescue append the same command (see `group_recovery`).
 
 The file `flush-state` contains `open` while the member may have acknowledged unsynced entries, and
-`closed` after a clean stop. It exists only once the application has called `Ledger.track_losses`.
+`closed` after a clean stop. It exists only once the application has called `Ledger.track_losses`,
+or after `record_lost_log`.
 
 Invariants: If an acknowledged entry is missing from the log, `LOSS_COMMAND` precedes every command
 that was proposed after the loss. The command may also appear when nothing was lost.
@@ -31,6 +32,15 @@ from dledger_py.storage.files import FileSystem, replace_file
 FILE_NAME: Final = "flush-state"
 _OPEN: Final = b"open\n"
 _CLOSED: Final = b"closed\n"
+
+
+def record_lost_log(files: FileSystem, directory: str) -> None:
+    """Prepare the empty directory of a member whose group starts again without its log.
+
+    The members then count as crashed, so the new log starts with `LOSS_COMMAND`.
+    """
+    files.make_directory(directory)
+    replace_file(files, directory, FILE_NAME, _OPEN)
 
 
 @define(eq=False)

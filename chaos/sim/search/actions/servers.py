@@ -20,6 +20,7 @@ from chaos.sim.search.programs import Request
 from chaos.sim.search.stage import Stage
 from dledger_py.backup.backup import BackupError, back_up
 from dledger_py.client.transport.addresses import parse_address
+from dledger_py.ledger.persistence.losses import record_lost_log
 from dledger_py.ledger.repair.group_recovery import members_of
 
 OUTAGES = ("kill", "stop", "freeze")
@@ -264,6 +265,7 @@ class Restore(Action):
                 cluster.empty(member, joins=member.config.node not in founders)
                 if backup is None:  # The record of the founding can be beside the directory.
                     member.machine.disk.empty(str(member.config.data_dir.parent))
+                    record_lost_log(member.machine.disk, str(member.config.data_dir))
                 elif member.config.node in founders:
                     random = random_source(cluster.seed, f"{member.name} {fault.began_s}")
                     restore_files(backup, member, founders, random)
