@@ -165,8 +165,9 @@ async def _chore_crash(world: World, fault: Fault, member: Member, other: Member
     """Raise exceptions in one chore, or in its callbacks, once or for a while."""
     assert member.broker is not None
     random = random_source(world.seed, f"crash {fault.at_s}")
-    name = random.choice(sorted(chores_of(member.broker)))
-    await keep_crashing(member.broker, name, random, fault.for_s, in_callbacks=fault.size < 0.5)
+    if names := sorted(chores_of(member.broker)):  # A member that is starting has none yet.
+        name = random.choice(names)
+        await keep_crashing(member.broker, name, random, fault.for_s, in_callbacks=fault.size < 0.5)
 
 
 async def _core_crash(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -174,7 +175,7 @@ async def _core_crash(world: World, fault: Fault, member: Member, other: Member)
     assert member.broker is not None
     random = random_source(world.seed, f"crash {fault.at_s}")
     names = children_of(member.broker).keys() - chores_of(member.broker).keys()
-    if await crash_task(member.broker, random.choice(sorted(names)), random):
+    if names and await crash_task(member.broker, random.choice(sorted(names)), random):
         await member.ended.wait()
         await _restart_later(world, fault, member)
 
