@@ -139,9 +139,9 @@ def queue_read_by_two_consumers(case: Case) -> object:
 @clause(*REPEATS, Rule.OVERLAP, of=Limitation.MIXED_KINDS)
 def kind_of_consumer_changed(case: Case) -> object:
     """Consumers that do not share their progress, or their locks, both had the message."""
-    consumers = [
-        c for c in case.delivery.consumers if c.overlaps(case.message.began_s, case.ended_s)
-    ]
+    messages = [case.message, *(case.history.messages[run.message] for run in case.runs)]
+    since_s = min(message.began_s for message in messages)
+    consumers = [c for c in case.delivery.consumers if c.overlaps(since_s, case.ended_s)]
     if case.rule is Rule.OVERLAP and all(run.consumer.kind.is_ordered for run in case.runs):
         return not all(consumer.kind.is_ordered for consumer in consumers)
     for one, other in combinations(consumers, 2):
