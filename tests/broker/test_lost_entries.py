@@ -77,13 +77,14 @@ def rescue(folder, name):
     rescue_member(RealFiles(), f"{folder}/{name}", Random(1).getrandbits)
 
 
-async def test_a_group_that_a_restore_has_left_out_reuses_no_offset(tmp_path):
+async def test_a_group_that_a_restore_has_left_out_is_new_but_reuses_no_offset(tmp_path):
     record_lost_log(RealFiles(), f"{tmp_path}/n0")
     async with brokers(tmp_path, 1) as group:
         leader = await start(group)
         await send_all(leader, range(5))
 
         assert list(range(5)) == (await read_from(leader, 3))[0]
+        assert leader.broker.context.state.adoption.is_pending
 
 
 @pytest.mark.parametrize("go_back", [restore, rescue, lose_power])

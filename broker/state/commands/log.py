@@ -104,8 +104,15 @@ class RaiseFeatureLevel:
             tables.archive.rule_changes.put(tables.archive.rules_version, ALL_TOPICS)
         if not tables.feature_level.has(PEERS) and self.level >= PEERS:
             effects.append(PeersEnabled())
-        if tables.feature_level.number == FIRST and self.level >= ADOPTION:
+        if _is_new(tables) and self.level >= ADOPTION:
             tables.adoption.founded_ms, tables.adoption.is_pending = self.stamped_ms, True
         tables.feature_level.number = self.level
         tables.moves.compact_recalls()
         return Applied(Done(changed=True), effects)
+
+
+def _is_new(tables: Tables) -> bool:
+    """Check whether a group is being founded. Its log may start with a loss, which raises it."""
+    level, has_had_topics = tables.feature_level.number, tables.topics.data_version.timestamp_ms > 0
+    starts_with_loss = level == GAPS and tables.queues.lowest_new_offset > 0 and not has_had_topics
+    return level == FIRST or starts_with_loss
