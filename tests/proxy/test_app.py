@@ -125,6 +125,7 @@ async def send(port, tls=None):
 
 
 @pytest.mark.not_awkward("groups", reason="the added group is not one of the proxy's own brokers")
+@pytest.mark.not_awkward("slow-link", reason="the links lead to the advertised addresses")
 async def test_a_built_in_proxy_does_not_need_the_advertised_addresses():
     options = Options(nodes=3, advertise="127.0.0.2")  # The members listen only on 127.0.0.1.
     async with open_cluster(options) as cluster:
