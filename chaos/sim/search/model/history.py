@@ -308,6 +308,7 @@ class Command(Span):
         is_refused = self.exit_code in (1, 2) and "--route-wait" not in self.words
         is_refused &= not (self.words[0] == "site" and self.output.count("brokerName") > 1)
         is_refused &= not re.search("may have been applied|repaired [1-9]", self.warnings)
+        is_refused &= "was not stored" not in self.warnings  # Other dead letters were resent.
         is_refused &= '"promoted": true' not in self.output  # It also exits with 1 after a split.
         is_refused &= self.name != "deleteTopic"  # It still removes a stale route.
         return not (is_refused or self.lacks_force) and "--dry-run" not in self.words
