@@ -263,6 +263,7 @@ class Restore(Action):
             await _end(servers)
             for member in cast(list[Member], servers):
                 cluster.empty(member, joins=member.config.node not in founders)
+                member.machine.disk.cancel_errors()  # An operator would repeat a failed restore.
                 if backup is None:  # The record of the founding can be beside the directory.
                     member.machine.disk.empty(str(member.config.data_dir.parent))
                     record_lost_log(member.machine.disk, str(member.config.data_dir))
