@@ -61,7 +61,7 @@ def test_plain_options_create_the_same_topic_with_the_command_and_with_admin(
     )
 
     run(f"admin updateTopic -t command-{topic} {options}")
-    (broker,) = trio.run(partial(admin.update_topic, f"method-{topic}", **arguments))
+    broker, *_ = trio.run(partial(admin.update_topic, f"method-{topic}", **arguments))
 
     for name in (f"command-{topic}", f"method-{topic}"):
         config = trio.run(admin.topic_config, broker, name)
