@@ -249,6 +249,8 @@ def test_no_connection_to_a_silent_server_is_used_again(servers, monkeypatch, is
     monkeypatch.setattr(retry, "attempt_timeout_s", lambda left_s: 0.3 if left_s > 0 else None)
     monkeypatch.setattr("dledger_py.client.transport.connection.SILENCE_TIMEOUT_S", 0.1)
     monkeypatch.setattr("dledger_py.client.produce.producer.SILENCE_TIMEOUT_S", 0)
+    # The fake still responds to the client's other requests, such as its first heartbeat.
+    monkeypatch.setattr("dledger_py.client.transport.connection.LIVENESS_WINDOW_S", 0)
     broker, peers, stale = servers.cluster.broker, [], []
 
     def respond(peer, frame):
